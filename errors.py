@@ -585,7 +585,7 @@ class JobFailed(CoveyError):
 
 
 class ResultDropped(CoveyError):
-    """A job has run and is done, but its result was too large, or the queues had no room for it. Adding the job again
+    """A job has run and is done, but the queues had no room for its result. Adding the job again
     would repeat its effects. See `covey queue ls`."""
 
     code = "queue.result_dropped"

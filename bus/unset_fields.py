@@ -89,9 +89,14 @@ def _mark_keys(layout: Layout, unset: frozenset[str], keys: tuple[Any, ...]) -> 
     return [MarkedKey(key.encode()) if layout.optional.get(key) in unset else key for key in keys]
 
 
+def has_mark_bytes(item: Encoded) -> bool:
+    """Whether an item has the bytes with which a mark begins. They can also be a part of another value."""
+    return _find_mark(item) is not None
+
+
 def may_have_marks(item: Encoded) -> bool:
     """Whether `restore` could find anything to do in an item, or in a batch of them."""
-    return "pydantic" in sys.modules and _find_mark(item) is not None
+    return "pydantic" in sys.modules and has_mark_bytes(item)
 
 
 def restore(value: Any, item: Encoded) -> None:

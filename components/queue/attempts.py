@@ -9,7 +9,6 @@ from random import Random
 import covey
 from covey.components.interfaces.queue import (
     MAX_TRACEBACK_CHARACTERS,
-    NO_BODY,
     Claim,
     JobDefaults,
     JobError,
@@ -18,10 +17,10 @@ from covey.components.interfaces.queue import (
 )
 from msgspec.structs import replace
 
+from .job_data import pack_result
 from .job_keys import FOLLOW_UP_ALLOWANCE, PLAIN_EVENT_SUFFIX
 from .jobs import MAX_LOST_CLAIMS, NO_DATA, Done, Failed, History, Holder, LostClaim, Runnable, Running
 from .limits import Limits
-from .records import Data
 from .table import JobTable
 
 MAX_ERROR_CHARACTERS = 2000
@@ -89,7 +88,12 @@ class Attempts:
             self._schedule_retry(key, job, history, outcome.retry_after)
 
     def _complete(self, key: JobKey, job: Running, outcome: Outcome) -> None:
-        """Make a job done, even if its result cannot be kept: it has run, and must not run again."""
+        """Make a job done, even if the queues have no room for its result. An invalid result fails it for good."""
+        try:
+            result = pack_result(outcome.result, outcome.headers)
+        except (covey.TooLarge, covey.BadArguments) as error:
+            self.reject(key, job.holder, f"the job ran, but its result cannot be stored: {error.message}")
+            return
         queue, job_id = key
         self._table.queues[queue].completed_total += 1
         is_plain_event = job.spec.topic and job_id.endswith(PLAIN_EVENT_SUFFIX)
@@ -97,17 +101,19 @@ class Attempts:
             self._table.delete(key)
             return
         history = History(job.history.attempt, reporter=job.holder)
-        done = Done(replace(job.spec, omitted=()), history, job.since, NO_DATA)
-        result = None if outcome.result == NO_BODY else outcome.result
-        try:
-            done = replace(done, result=Data(headers=outcome.headers, result=result).pack())
-        except (covey.TooLarge, covey.BadArguments) as error:
-            done = _drop_result(done, error.message)
+        done = Done(replace(job.spec, omitted=()), history, job.since, result)
         share = self._table.usage.results
         if done.result != NO_DATA and not self._limits.has_room(share, queue, done.count_bytes(key)):
             done = _drop_result(done, "the queues had no room for the result")
         share.add(queue, done.count_bytes(key))
         self._table.move(key, done)
+
+    def reject(self, key: JobKey, holder: Holder, reason: str) -> None:
+        """Fail a job for good because of its body or its result, unless `holder` no longer runs it."""
+        job = self._table.jobs.get(key)
+        if isinstance(job, Running) and job.holder == holder:
+            error = JobError(covey.Failed.code, reason)
+            self.record_outcome(key, Outcome(key[1], holder.claim, error=error, final=True))
 
     def release(self, key: JobKey) -> None:
         """Make a running job ready again without using an attempt. Its worker has given it back, or never got it."""

@@ -11,19 +11,20 @@ from functools import partial
 from typing import Any
 
 import covey
-import msgspec
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
-from covey.components.interfaces.queue import Exchanged, JobDetails, JobKey, JobStatus, Stats
+from covey.components.client.queues.bodies import INVALID_BODY
+from covey.components.interfaces.queue import Assignment, Exchanged, JobDetails, JobKey, JobStatus, Stats
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
-from .jobs import NO_DATA, Done, Job
+from .jobs import NO_DATA, Holder, Job
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
 from .polls import Polls, wait_up_to
-from .records import Publication, add_body, describe, unpack_data
+from .records import Publication
+from .responses import Assignments, build_status, describe
 from .storage import Entry, Storage
 
 TICK_SECONDS = 0.25
@@ -60,6 +61,7 @@ class Dispatcher:
         self._lanes = ByteSemaphore(LANE_BYTES)
         self._polls = Polls(machine)
         self._bodies = Bodies(storage)
+        self._assignments = Assignments()
         self._loader = Loader(storage, machine.table, self._bodies, self._apply)
         self._follower = Follower(storage, self._receive)
 
@@ -123,8 +125,23 @@ class Dispatcher:
         if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], assigned)
-        jobs = [add_body(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
-        return Exchanged(jobs, response.lost)
+        found = [(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
+        return Exchanged(await self._add_bodies(report, found), response.lost)
+
+    async def _add_bodies(self, report: dict[str, Any], found: list[tuple[Assignment, bytes]]) -> list[Assignment]:
+        """Return the new jobs of an exchange, each with its packed data. One whose body is invalid fails instead."""
+        name = report["queue"]
+        jobs = []
+        rejections = []
+        for job, data in found:
+            try:
+                jobs.append(self._assignments.add_body(name, job, data, report.get("defaults")))
+            except covey.CoveyError as error:
+                holder = Holder(report["worker"], job.claim)
+                rejections.append(((name, job.id), holder, f"{INVALID_BODY}: {error.message}"))
+        if rejections:
+            await self.execute(lambda machine: [machine.reject(*each) for each in rejections], ("exchange", name))
+        return jobs
 
     async def describe(self, key: JobKey, seconds: float) -> JobDetails:
         """Wait up to `seconds` for a job to finish, and return it. Raises JobNotFound."""
@@ -145,7 +162,7 @@ class Dispatcher:
             return []
         recall = partial(self.done_jobs.recall_keys, keys)
         jobs = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
-        statuses = [_build_status(job_id, job) for (_, job_id), job in zip(keys, jobs, strict=True)]
+        statuses = [build_status(job_id, job) for (_, job_id), job in zip(keys, jobs, strict=True)]
         # A job may have been retried, or added again, since it ended.
         return [status for status in statuses if not seconds or status.state in (None, "done", "failed")]
 
@@ -303,17 +320,6 @@ class Dispatcher:
                 committed.set_exception(_dispatcher_changed_error())
         self._loader.end_waits()
         self._polls.end_all()
-
-
-def _build_status(job_id: str, job: Job | None) -> JobStatus:
-    if job is None:
-        return JobStatus(job_id)
-    if not isinstance(job, Done):
-        return JobStatus(job_id, job.state, job.history.attempt, job.history.error)
-    data = unpack_data(job.data)
-    return JobStatus(
-        job_id, "done", job.history.attempt, job.history.error, data.headers, msgspec.msgpack.encode(data.result)
-    )
 
 
 def _publish(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:

@@ -67,7 +67,7 @@ class Spec(Struct, frozen=True, gc=False):
 
 
 class Body(Struct, frozen=True, gc=False):
-    """Where to find a job's packed body and headers, which have `size` bytes.
+    """Where to find a job's packed body and headers, which have `size` bytes when they are not compressed.
 
     `data` has them only until they are stored. They are then under the job's key, or under the name `shared` if the
     jobs of an event share them.

@@ -226,6 +226,10 @@ class QueueMachine:
         job = self.table.jobs.get((queue, claim.id))
         return isinstance(job, Running) and job.holder.matches(worker, claim)
 
+    def reject(self, key: JobKey, holder: Holder, reason: str) -> None:
+        """Fail a job that `holder` was to get, but whose body cannot be sent."""
+        self._attempts.reject(key, holder, reason)
+
     def _renew_lease(self, queue: str, worker: str, sequence: int) -> Lease:
         """Create or extend a worker's lease. Raises QueueFull at a limit, or Refused for an outdated `sequence`."""
         workers = self.limits.require_queue(queue).workers

@@ -18,8 +18,9 @@ from covey.bus.secret_values import SECRET_HEADER, secret_headers
 from covey.components.interfaces.queue import DURABLE_HEADER
 
 from .dispatcher import Dispatcher
+from .job_data import pack_event
 from .job_keys import PLAIN_EVENT_SUFFIX
-from .records import Data, Publication
+from .records import Publication
 from .topics import ReservedNames, is_reserved
 
 log = logging.getLogger(__name__)
@@ -145,5 +146,5 @@ def _pack(event: covey.Event) -> Publication:
     body = msgspec.Raw(event.encoded_body)
     # The event may have inherited this header from the job whose handler has published it.
     headers = {name: value for name, value in event.headers.items() if name != SECRET_HEADER}
-    data = Data(body, headers | secret_headers(body)).pack()
+    data = pack_event(body, headers | secret_headers(body))
     return Publication(event.topic, secrets.token_hex(12) + PLAIN_EVENT_SUFFIX, data)

@@ -5,26 +5,20 @@ types of `jobs.py`, and back, so that the rules know only those.
 """
 
 from hashlib import blake2b
-from typing import Any
 
 import covey
 import msgspec
-from covey.bus.secret_values import decode_redacted, secret_headers
-from covey.components.client.queues.bodies import check_size, check_value, compress, decompress
+from covey.components.client.queues.bodies import compress, read_size
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
-    MAX_VALUE_BYTES,
-    NO_BODY,
-    Assignment,
-    JobDetails,
     JobError,
-    JobKey,
     NewEvent,
     State,
 )
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from .job_data import Data, pack_event, unpack_data
 from .jobs import (
     NO_DATA,
     NO_HISTORY,
@@ -56,39 +50,10 @@ READABLE_ID_CHARACTERS = 100
 """How much of an event's id begins the id of its jobs. With the digest, that is still an `Identifier`."""
 
 
-class Data(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What users put into a job. It is stored packed, because the registry's JSON has no bytes or integer keys."""
-
-    body: Any = None
-    headers: dict[str, str] = {}
-    result: Any = None
-
-    def pack(self) -> bytes:
-        """Return this as MessagePack; raises TooLarge, or BadArguments for an encoded body that does not decode."""
-        packed = msgspec.msgpack.encode(self)
-        check_size("a job's body or result has", len(packed), MAX_VALUE_BYTES)
-        for value in (self.body, self.result):
-            if value is not None:
-                check_value(msgspec.msgpack.encode(value))
-        return packed
-
-
-unpack_data = msgspec.msgpack.Decoder(Data).decode
-_split_data = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
-
-
-def add_body(job: Assignment, packed: bytes) -> Assignment:
-    """Return an assignment with its data. The stored form is added if it says more, as which fields are unset."""
-    data = unpack_data(packed)
-    stored = bytes(_split_data(packed).get("body", NO_BODY))
-    is_marked = stored != msgspec.msgpack.encode(data.body)
-    return replace(job, body=data.body, headers=data.headers, encoded_body=stored if is_marked else UNSET)
-
-
 def encode_shared(packed: bytes) -> StoredJob:
     """Return the value of a body that the jobs of an event share."""
-    body = _split_data(packed).get("body", NO_BODY)
-    return StoredJob(compress(body), unpack_data(packed).headers)
+    data = unpack_data(packed)
+    return StoredJob(compress(data.body), data.headers)
 
 
 def _list_omitted(job: StoredJob) -> tuple[Option, ...]:
@@ -107,23 +72,13 @@ class Publication(msgspec.Struct, frozen=True):
 
     @classmethod
     def pack(cls, event: NewEvent) -> Publication:
-        """Pack an event's body and headers; raises TooLarge.
+        """Pack an event's body and headers; raises TooLarge or BadArguments.
 
         The digest in the job's id keeps it apart from those of other topics, and from the ids that `put` is given.
         """
         digest = blake2b(f"{event.id}\n{event.topic}".encode(), digest_size=8).hexdigest()
         job_id = f"{event.id[:READABLE_ID_CHARACTERS]}@{digest}"
-        return cls(event.topic, job_id, Data(event.body, event.job_headers).pack())
-
-
-def describe(job: Job, key: JobKey, packed: bytes) -> JobDetails:
-    """Return a job as users see it, with its whole error, and with the body or the result that is in `packed`."""
-    data = unpack_data(packed)
-    summary = msgspec.structs.asdict(replace(job.summarize(key), error=job.history.error))
-    topic = job.spec.topic or UNSET
-    details = JobDetails(**summary, body=data.body, headers=data.headers, result=data.result, topic=topic)
-    encoded = _split_data(packed).get("result" if isinstance(job, Done) else "body", NO_BODY)
-    return replace(details, redacted=decode_redacted(encoded)) if secret_headers(encoded) else details
+        return cls(event.topic, job_id, pack_event(event.body, event.job_headers))
 
 
 class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -194,7 +149,7 @@ def decode_state(value: object) -> Job:
     """Return the job in a value that a dispatcher of any release has written, or else an `Undecodable`."""
     try:
         stored = msgspec.convert(value, StoredState)
-        unpack_data(stored.data or NO_DATA)  # Only to check that the data can be decoded.
+        unpack_data(stored.data or NO_DATA)  # Only to check its frame. This skips over the body.
     except msgspec.DecodeError, ValueError, RecursionError:
         return Undecodable.because()
     return _build_job(stored)
@@ -234,13 +189,12 @@ def decode_job(value: object, revision: int, now: float) -> Job:
         return decode_state(value)
     try:
         stored = msgspec.convert(value, StoredJob)
-        encoded_body = decompress(stored.body)
-        check_value(encoded_body)
+        size = read_size(stored.body)
     except msgspec.ValidationError:
         return Undecodable.because()
     except covey.CoveyError as error:
         return Undecodable.because(error.message)
-    data = msgspec.msgpack.encode(Data(msgspec.Raw(encoded_body), stored.job_headers))
+    data = msgspec.msgpack.encode(Data(headers=stored.job_headers, compressed_body=stored.body))
     spec = Spec(
         number=revision * NUMBERS_PER_REVISION,
         created=min(stored.at, now),
@@ -249,7 +203,8 @@ def decode_job(value: object, revision: int, now: float) -> Job:
         omitted=_list_omitted(stored),
         priority=stored.priority,
     )
-    job = Ready(spec, NO_HISTORY, spec.created, Body(len(data), data))
+    header_bytes = len(data) - len(stored.body)
+    job = Ready(spec, NO_HISTORY, spec.created, Body(size + header_bytes, data))
     return job.to_delayed(NO_HISTORY, due=now + stored.delay) if stored.delay else job
 
 

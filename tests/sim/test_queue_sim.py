@@ -9,6 +9,7 @@ from itertools import count
 import covey
 import msgspec
 import pytest
+from covey.components.client.queues.bodies import compress
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.queue import storage
 from covey.components.queue.dispatcher import Dispatcher
@@ -16,7 +17,7 @@ from covey.components.queue.findings import check_queues
 from covey.components.queue.job_keys import JOBS_PREFIX
 from covey.components.queue.machine import MIN_SHARED_BYTES, QueueMachine
 from covey.components.queue.records import Publication
-from support.queues.simulated import SimulatedRegistry, run_virtually
+from support.queues.simulated import SimulatedRegistry, as_received, run_virtually
 from support.seeds import random_seeds
 
 JOBS = [f"job/%2F{number}" for number in range(30)]
@@ -51,7 +52,7 @@ class World(SimulatedRegistry):
             report = {"queue": queue, "worker": worker, "sequence": next(sequence), "outcomes": outcomes, "take": take}
             return dispatcher.exchange(report | options)
 
-        return await self.send(call, delay)
+        return as_received(await self.send(call, delay))
 
     async def produce(self, job_id):
         """Add a job, and repeat that later, as after a lost response."""
@@ -268,6 +269,34 @@ def test_a_job_with_one_attempt_runs_once_and_fails_if_its_worker_dies(seed):
     run_virtually(world.run())
     assert world.runs == Counter(JOBS)
     assert world.list_statuses() == [("done" if job_id in world.completed else "failed", 1) for job_id in JOBS]
+
+
+class BadBodyWorld(World):
+    """Every third job has a body that is invalid. A worker that cannot decode a response gives its jobs back."""
+
+    BAD_BODIES = (b"\x09\0\0\0junk", *map(compress, (b"\xc1", b"\x92\x01", b"\xa1\xff", b"\x81\x80\x01")))
+
+    async def produce(self, job_id):
+        number = JOBS.index(job_id)
+        options = {} if number % 3 else {"compressed_body": self.BAD_BODIES[number % len(self.BAD_BODIES)]}
+        self.add_job("q", job_id, job_id, **options)
+
+    async def work(self, name):
+        sequence = count(1)
+        outcomes = []
+        while not all(self.read_job("q", job_id).state in ("done", "failed") for job_id in JOBS):
+            with suppress(ValueError, TypeError):
+                jobs = (await self.exchange("q", name, sequence, outcomes, 3)).jobs
+                self.runs.update(job.body for job in jobs)
+                outcomes = [Outcome(job.id, job.claim) for job in jobs]
+
+
+@pytest.mark.parametrize("seed", random_seeds(4))
+def test_an_invalid_body_fails_its_job_and_does_not_block_a_worker_that_expects_it_decoded(seed):
+    world = BadBodyWorld(seed, loss=0.02)
+    run_virtually(world.run())
+    assert world.runs == Counter(job_id for number, job_id in enumerate(JOBS) if number % 3)
+    assert world.list_statuses() == [("done" if number % 3 else "failed", 1) for number in range(len(JOBS))]
 
 
 class EventWorld(World):

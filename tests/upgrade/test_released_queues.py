@@ -8,9 +8,11 @@ import pytest
 from covey.components.interfaces.queue import Outcome
 from covey.components.queue.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
 from covey.components.queue.machine import QueueMachine
-from covey.components.queue.records import decode_state, describe, encode_state
+from covey.components.queue.records import decode_state, encode_state
+from covey.components.queue.responses import describe
 from covey.components.queue.storage import FENCE_VALUES
 from covey.testing import Node
+from support.queues.simulated import as_received
 from upgrade.make_queue_fixtures import LARGE_BODY, OFFER_QUEUE, SHARED_BODY, SUBSCRIBERS, WORKER
 from upgrade.releases import FIXTURES, V0_7, V0_8, V0_9, V0_10, since
 from upgrade.test_released_declarations import is_whole, read_json
@@ -30,7 +32,7 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     stored = {key: value for key, value in stored.items() if key.startswith(JOBS_PREFIX)}
     records = {parse_key(key): decode_state(value) for key, value in stored.items()}
     assert is_whole(list(map(encode_state, records.values())), list(stored.values()))
-    assert is_whole({key[1]: describe(record, key, record.data) for key, record in records.items()}, jobs)
+    assert is_whole({key[1]: as_received(describe(record, key, record.data)) for key, record in records.items()}, jobs)
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
 
 

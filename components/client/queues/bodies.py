@@ -12,7 +12,7 @@ from covey.errors import BadArguments, TooLarge
 
 MAX_BODY_BYTES = 8 * 2**20
 MAX_MARKED_BYTES = 7 * 2**20
-"""A worker gets a body with marks in two forms, which must fit into one message."""
+"""A worker of 0.10.0 gets a body with marks in two forms, which must fit into one message."""
 MAX_COMPRESSED_BYTES = 750 * 1024
 """In base64, and with the job's headers and options, this fits into a registry value."""
 MAX_DEPTH = 64
@@ -21,6 +21,9 @@ MAX_STORING_BYTES = 2**20
 """While a connection has this much of its new jobs in flight, its further ones wait."""
 MAX_WAITING_BYTES = 32 * 2**20
 """How much of them may wait on the node. covey's client lets them wait in the program instead."""
+
+INVALID_BODY = "the job's body is invalid"
+"""Begins the message of a job that has failed for that reason."""
 
 _CONTAINERS = frozenset({dict, list, tuple})
 
@@ -70,7 +73,7 @@ def check_value(encoded: bytes | msgspec.Raw) -> None:
     except RecursionError:
         raise TooLarge(too_deep) from None
     except (ValueError, TypeError, msgspec.DecodeError) as error:
-        raise BadArguments(f"a job's body is invalid: {error}") from None
+        raise BadArguments(f"a job's body or result cannot be decoded: {error}") from None
     if len(encoded) > MAX_MARKED_BYTES and msgspec.msgpack.encode(level[0]) != bytes(encoded):
         check_size("a job's body has secrets or unset fields, and", len(encoded), MAX_MARKED_BYTES)
     for _ in range(MAX_DEPTH + 1):

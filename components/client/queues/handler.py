@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import encode_item
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import context_without_headers, current_headers
@@ -18,8 +19,9 @@ from covey.bus.rpc.services.service import current_cause
 from covey.bus.secret_values import SECRET_HEADER, remember_marked
 from covey.components.interfaces.queue import Assignment, job_trace_id
 from covey.controllers.api import progress
-from covey.errors import Timeout
+from covey.errors import BadArguments, Failed, Timeout, TooLarge
 
+from .bodies import INVALID_BODY, check_value
 from .job_function import JobFunction, RunningJob
 from .results import encode_result
 from .stages import Stage
@@ -81,6 +83,16 @@ class JobHandler:
             raise make_harmless(error) from None
 
 
+def _read_body(assignment: Assignment) -> bytes:
+    """Return a job's encoded body; raises Failed if it is invalid. Nothing has checked one that a plain call added."""
+    encoded = assignment.encoded_body or encode_item(assignment.body)  # A dispatcher of 0.10.0 sends it decoded.
+    try:
+        check_value(encoded)
+    except (BadArguments, TooLarge) as error:
+        raise Failed(f"{INVALID_BODY}: {error.message}") from None
+    return encoded
+
+
 class Attempt:
     """One run of a handler. Its `task` has the encoded result, and ends only with the handler, even on a thread."""
 
@@ -120,7 +132,8 @@ class Attempt:
 
     async def _run_in_middleware(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
         """Run the handler inside the middleware, with the headers and context variables that the middleware sets."""
-        message = Message("job", job.queue, dict(job.headers), assignment.body, job_id=job.id, attempt=job.attempt)
+        body = decode_plain(_read_body(assignment))
+        message = Message("job", job.queue, dict(job.headers), body, job_id=job.id, attempt=job.attempt)
         current_headers.set(dict(job.headers))
         wrapping = Wrapping(self._handler.middleware, "incoming", message)
         async with wrapping:
@@ -134,7 +147,7 @@ class Attempt:
         task = asyncio.current_task()
         executions[task] = self._execution
         try:
-            body = assignment.encoded_body or encode_item(assignment.body)
+            body = _read_body(assignment)
             if SECRET_HEADER in job.headers:  # The attempt's error is stored, and may quote the body.
                 remember_marked(bytes(body))
             return await self._handler.call(job, body, self._execution)

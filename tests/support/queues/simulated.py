@@ -30,6 +30,16 @@ def run_virtually(coroutine):
         return runner.run(coroutine)
 
 
+def encode(value):
+    """Return a body or a result as it arrives in a request."""
+    return msgspec.Raw(msgspec.msgpack.encode(value))
+
+
+def as_received(response):
+    """Return a dispatcher's response as its caller decodes it. The dispatcher leaves bodies and results encoded."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(response), type=type(response))
+
+
 class SimulatedRegistry:
     """With the probability `loss`, a transaction times out, and is applied at once, later or never."""
 
@@ -111,7 +121,7 @@ class SimulatedRegistry:
 
     def add_job(self, queue, job_id, body=None, cause="", **options):
         """Make a put's write, and return whether the id was free."""
-        job = NewJob(queue, job_id, msgspec.Raw(msgspec.msgpack.encode(body)), **options)
+        job = NewJob(queue, job_id, encode(body), **options)
         request = job_writes.build_transaction(job, SimpleNamespace(cause=cause))
         request.then[0].value["at"] = self.now().timestamp()
         return self._apply(request)

@@ -1,9 +1,11 @@
 """What the dispatcher stores, and when. Each commit takes 2 ms of virtual time, and a read takes none."""
 
 import asyncio
+import tracemalloc
 from collections import Counter
 from functools import partial, wraps
 from itertools import batched
+from unittest.mock import Mock
 
 import covey
 import msgspec
@@ -11,7 +13,7 @@ import pytest
 from covey.components.client.queues.bodies import MAX_BODY_BYTES, compress
 from covey.components.interfaces.queue import LEASE_SECONDS, Claim, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.components.queue import bodies, storage
+from covey.components.queue import bodies, job_data, storage
 from covey.components.queue.dispatcher import WITHHELD_SECONDS
 from covey.components.queue.expiry import KEEP_SECONDS
 from covey.components.queue.job_keys import (
@@ -28,7 +30,7 @@ from covey.components.queue.records import Publication, encode_state
 from covey.components.queue.stored_job import StoredJob
 from covey.components.queue.transactions import Changes
 from msgspec.structs import replace
-from support.queues.simulated import SimulatedRegistry, run_virtually
+from support.queues.simulated import SimulatedRegistry, as_received, encode, run_virtually
 
 COMMIT_SECONDS = 0.002
 MOMENT_SECONDS = 0.0001
@@ -69,11 +71,16 @@ class Site(SimulatedRegistry):
     async def exchange(self, worker, take=1, outcomes=(), queue="q", **options):
         self.sequences[worker] += 1
         report = {"queue": queue, "worker": worker, "sequence": self.sequences[worker], "outcomes": outcomes}
-        return (await self.dispatcher.exchange(report | {"take": take} | options)).jobs
+        return as_received(await self.dispatcher.exchange(report | {"take": take} | options)).jobs
 
     async def finish(self, count=1000, queue="q", result=None):
         jobs = await self.exchange("finisher", count, queue=queue)
-        await self.exchange("finisher", 0, [Outcome(job.id, job.claim, result) for job in jobs], queue)
+        await self.exchange(
+            "finisher",
+            0,
+            [Outcome(job.id, job.claim, encode(result)) for job in jobs],
+            queue,
+        )
         return jobs
 
     async def open_poll(self, worker):
@@ -246,11 +253,7 @@ def stored(body):
     [
         7,
         {"body": 7},
-        stored(b"\x09\0\0\0junk"),
         stored((MAX_BODY_BYTES + 1).to_bytes(4, "little") + b"junk"),
-        stored(compress(b"\xc1")),
-        stored(compress(b"\x91" * 65 + b"\x01")),
-        stored(compress(b"\x91" * 100_000 + b"\x01")),
         stored(compress(b"\x01")) | {"attempts": 0},
     ],
 )
@@ -304,7 +307,7 @@ async def test_a_done_job_keeps_its_id_and_result_only_in_the_registry_until_it_
     assert not site.list_keys(JOBS_PREFIX) + site.list_keys(STATES_PREFIX)
     await site.start()
     assert not site.add_job("q", "job")
-    assert (await site.dispatcher.describe(("q", "job"), 0)).result == 7
+    assert as_received(await site.dispatcher.describe(("q", "job"), 0)).result == 7
     site.skew = KEEP_SECONDS
     await asyncio.sleep(5)
     assert not site.list_keys(DONE_PREFIX)
@@ -319,7 +322,7 @@ async def test_a_put_with_the_id_of_a_plain_events_job_is_an_ordinary_job(site):
         await site.put(job_id, site.random.randbytes(1000))
     await site.finish(count=1, result=7)
     assert not site.add_job("q", ids[0])
-    assert (await site.dispatcher.describe(("q", ids[0]), 0)).result == 7
+    assert as_received(await site.dispatcher.describe(("q", ids[0]), 0)).result == 7
 
 
 @on_site
@@ -358,7 +361,7 @@ async def test_a_full_queue_leaves_room_for_other_queues_follow_ups_results_and_
     assert fill(site, "q", cause="job:1") > 10
     await asyncio.sleep(2)
     await site.finish(count=50, result="x" * 1000)
-    assert (await site.dispatcher.describe(("q", "49"), 0)).result
+    assert as_received(await site.dispatcher.describe(("q", "49"), 0)).result
     assert site.store.data_bytes + 320 * len(site.store) - site.store.queue_bytes < 1000
 
 
@@ -430,3 +433,37 @@ async def test_waiting_for_results_reads_and_writes_nothing(site):
     waiting = asyncio.create_task(site.dispatcher.read_statuses("q", ids, 20))
     await site.finish(count=1)
     assert [(status.id, status.state) for status in await waiting] == [("0", "done")]
+
+
+@on_site
+async def test_a_body_is_decompressed_only_to_be_handed_out_and_is_never_decoded(site, monkeypatch):
+    monkeypatch.setattr(job_data, "decompress", decompress := Mock(wraps=job_data.decompress))
+    body = msgspec.msgpack.encode([{"name": "abcdefg", "value": 1}] * 340_000)
+    for number in range(20):
+        await site.put(number, compressed_body=compress(body))
+    await site.start()
+    tracemalloc.start()
+    try:
+        assert (await site.dispatcher.stats()).queues[0].ready == 20
+        assert decompress.call_count == 0
+        for worker, defaults in (("new", JobDefaults(takes_encoded_body=True)), ("old", None)):
+            report = {"queue": "q", "worker": worker, "sequence": 1, "outcomes": (), "take": 9, "defaults": defaults}
+            [job] = (await site.dispatcher.exchange(report)).jobs
+            assert bytes(job.encoded_body or job.body) == body
+        assert bytes((await site.dispatcher.describe(("q", "0"), 0)).body) == body
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert decompress.call_count == 3
+    assert peak_bytes < 6 * len(body)  # The decoded maps alone would take more than ten times its size.
+
+
+@pytest.mark.parametrize(
+    "result", [msgspec.msgpack.encode(bytes(2**18 + 100)), b"\x91" * 200_000 + b"\x01"], ids=["large", "deep"]
+)
+@on_site
+async def test_a_result_that_cannot_be_stored_fails_its_job(site, result):
+    await site.put("job")
+    [job] = await site.exchange("a")
+    await site.exchange("a", 0, [Outcome(job.id, job.claim, msgspec.Raw(result))])
+    assert site.status() == ("failed", 1)

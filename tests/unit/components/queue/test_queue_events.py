@@ -11,11 +11,12 @@ from covey.components.queue.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication
 from covey.components.queue.subscriptions import matching_patterns
+from support.queues.simulated import encode
 from support.queues.table_jobs import fill
 
 
 def publish(machine, event_id, size=0):
-    return machine.publish(Publication.pack(NewEvent("t", str(event_id), bytes(size))))
+    return machine.publish(Publication.pack(NewEvent("t", str(event_id), encode(bytes(size)))))
 
 
 def subscribed(*queues, limit_bytes=2**30):

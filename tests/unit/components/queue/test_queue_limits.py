@@ -9,6 +9,7 @@ from covey.components.queue import limits, owners
 from covey.components.queue.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication
+from support.queues.simulated import encode
 
 LIMIT = 200_000
 
@@ -27,7 +28,7 @@ def machine():
 def publish(machine, topic, event_id, size=0):
     """Return whether an event with a body of its own was admitted."""
     body = f"{topic}{event_id}".encode().ljust(size)
-    return not machine.publish(Publication.pack(NewEvent(topic, str(event_id), body))).full_queues
+    return not machine.publish(Publication.pack(NewEvent(topic, str(event_id), encode(body)))).full_queues
 
 
 @pytest.mark.parametrize(
@@ -64,7 +65,7 @@ def test_results_and_done_jobs_fill_only_that_part(machine):
         if not publish(machine, queue, number):
             return None
         (job,) = machine.exchange(queue, f"w{number}", 1, take=1).jobs
-        machine.exchange(queue, f"w{number}", 2, outcomes=[Outcome(job.id, job.claim, result=bytes(2000))])
+        machine.exchange(queue, f"w{number}", 2, outcomes=[Outcome(job.id, job.claim, result=encode(bytes(2000)))])
         return machine.table.jobs[queue, job.id].summarize((queue, job.id))
 
     machine.table.usage.jobs.limit = 2**30

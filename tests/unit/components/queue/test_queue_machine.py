@@ -1,10 +1,9 @@
 """The rules of queues, and their stored form."""
 
-import json
-
 import covey
 import msgspec
 import pytest
+from covey.components.client.queues.bodies import check_value
 from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     TIMEOUT_GRACE_SECONDS,
@@ -20,9 +19,11 @@ from covey.components.queue import expiry, limits
 from covey.components.queue import machine as rules
 from covey.components.queue.jobs import MAX_LOST_CLAIMS, Undecodable
 from covey.components.queue.machine import QueueMachine
-from covey.components.queue.records import Data, decode_state, describe, encode_state
+from covey.components.queue.records import decode_state, encode_state
+from covey.components.queue.responses import describe
 from covey.components.queue.storage import MAX_ETCD_OPERATIONS
 from covey.components.queue.transactions import split_transactions
+from support.queues.simulated import as_received, encode
 from support.queues.table_jobs import fill, put
 
 ERROR = JobError("test", "it failed")
@@ -290,7 +291,7 @@ def test_full_queues_leave_space_for_another_and_its_result():
         fill(machine, queue)
     put(machine)
     take(machine)
-    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, "x" * 1000)])
+    machine.exchange("q", "w", 2, outcomes=[Outcome("a", 1, encode("x" * 1000))])
     assert machine.find("q", "a").history.error is None
 
 
@@ -389,7 +390,9 @@ def test_full_queues_let_workers_finish():
         put(machine, name)
     take(machine)
     failure = Outcome("c", 1, error=JobError("test", "x" * 5000), final=True)
-    machine.exchange("q", "w", 2, outcomes=[Outcome("b", 1, "x" * 500), Outcome("a", 1, "x" * 5000), failure])
+    machine.exchange(
+        "q", "w", 2, outcomes=[Outcome("b", 1, encode("x" * 500)), Outcome("a", 1, encode("x" * 5000)), failure]
+    )
     assert status(machine) == ("done", 1)
     assert machine.find("q", "a").history.error.code == "queue.result_dropped"
     assert machine.find("q", "b").history.error is None
@@ -430,7 +433,7 @@ FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5
 
 def test_format_1_is_read():
     record = decode_state(FORMAT_1)
-    assert describe(record, ("q", "a"), record.data).body == 7
+    assert as_received(describe(record, ("q", "a"), record.data)).body == 7
 
 
 @pytest.mark.parametrize("value", [7, FORMAT_1 | {"state": "new"}, FORMAT_1 | {"data": "gaRi"}])
@@ -444,9 +447,9 @@ def test_an_undecodable_job_is_never_overwritten_but_can_be_removed(value):
 
 
 def test_a_deeply_nested_body_is_refused():
-    Data(json.loads("[" * 64 + "]" * 64)).pack()
+    check_value(b"\x91" * 63 + b"\x90")
     with pytest.raises(covey.TooLarge):
-        Data(json.loads("[" * 65 + "]" * 65)).pack()
+        check_value(b"\x91" * 64 + b"\x90")
 
 
 def test_transactions_fit_etcd():
