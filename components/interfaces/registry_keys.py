@@ -191,9 +191,9 @@ def _to_json_object(key: str, mapping: dict[Any, object], depth: int) -> dict[st
 
 
 def _to_json_name(key: str, name: object) -> str:
-    if not isinstance(name, (int, float, datetime)):
+    if isinstance(name, bool) or not isinstance(name, (int, float, datetime)):  # No typed read converts a boolean key.
         message = f"the value of {_quote(key)} has an object key of type {type(name).__name__}"
-        raise BadArguments(message, "use strings, numbers, booleans or times as keys")
+        raise BadArguments(message, "use strings, numbers or times as keys")
     return msgspec.json.encode(_to_json(key, name, 0)).decode().strip('"')
 
 

@@ -42,7 +42,7 @@ class Calibration(BaseModel):
 class Record:
     calibration: Calibration
     by_number: dict[int, float]
-    by_time: dict[datetime, dict[float, dict[bool, int]]]
+    by_time: dict[datetime, dict[float, int]]
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_a_receiver_imports_numpy_for_the_first_array_or_else_gets_lists(shared:
 
 def test_the_registry_stores_models_with_times_and_numeric_keys_and_arrays_as_json(bus: Bus) -> None:
     calibration = Calibration(at=NOON, gains={1: 0.5})
-    for value in (calibration, Record(calibration, {}, {})):
+    for value in (calibration, Record(calibration, {-2: 1.0}, {NOON: {0.5: 1}})):
         bus.registry.put("/app/values/typed", value, ttl="30s")
         assert bus.registry.get("/app/values/typed").value_as(type(value)) == value
     bus.registry.txn(then=[{"op": "put", "key": "/app/values/typed", "value": [calibration, PIXELS]}])

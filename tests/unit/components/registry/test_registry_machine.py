@@ -269,7 +269,7 @@ def test_invalid_writes_are_rejected_before_they_reach_the_log(driver: Any) -> N
         (put("/app/a\n"), BadKey, "non-printable"),
         (put("/app/\ud800"), BadKey, "not valid Unicode"),
         (put("/app/a", b"bytes"), BadArguments, "contains type bytes"),
-        (put("/app/a", {(1, 2): 2}), BadArguments, "an object key of type"),
+        (put("/app/a", {True: 2}), BadArguments, "an object key of type bool"),
         (put("/app/a", {1: 2, "1": 3}), BadArguments, "both stored as '1'"),
         (put("/app/a", float("nan")), BadArguments, "not valid JSON"),
         (put("/app/a", 1 << 70), BadArguments, "64 bits"),
