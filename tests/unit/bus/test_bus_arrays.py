@@ -14,6 +14,9 @@ from covey.cli.core.output import format_value, to_plain
 from covey.cli.tap.model.payload import format_plain
 
 
+pytestmark = pytest.mark.slow
+
+
 def test_the_documented_layout_ends_with_the_bytes_and_is_read_without_a_copy() -> None:
     item = codec.encode_item(np.array([[1, 2]], "<u2"))
     assert item.hex(" ") == "c7 0e 4e 93 a3 3c 75 32 92 01 02 c4 04 01 00 02 00"

@@ -9,10 +9,12 @@ import covey
 import msgspec
 import numpy as np
 import pytest
+import zmq
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from numpy.typing import NDArray
 from pydantic import BaseModel, Field, RootModel
+from support.bus.local_broker import local
 
 pytestmark = pytest.mark.slow
 
@@ -237,3 +239,16 @@ async def test_a_malformed_array_fails_its_own_call(bus: covey.Connection) -> No
             await bus.call("bad", "get")
     other = msgspec.msgpack.Ext(1, b"x")
     assert await bus.call("v", "echo", value=other) == other
+
+
+async def test_a_json_client_gets_lists_and_can_send_them_back(local: Any) -> None:
+    def read_dtype(pixels: NDArray[np.uint16]) -> str:
+        return str(pixels.dtype)
+
+    req = local.socket(zmq.REQ, "bus")
+    async with local.bus.serve("camera", {"grab": lambda: {"pixels": PIXELS}, "read_dtype": read_dtype}):
+        await req.send_multipart([b"camera.grab"])
+        _, frame = await req.recv_multipart()
+        assert frame == b'{"pixels":[[0,1,2],[3,4,5]]}'
+        await req.send_multipart([b"camera.read_dtype", frame])
+        assert await req.recv_multipart() == [b"ok", b'"uint16"']
