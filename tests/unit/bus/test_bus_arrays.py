@@ -13,7 +13,6 @@ from covey.bus.capture.redaction import Redaction
 from covey.cli.core.output import format_value, to_plain
 from covey.cli.tap.model.payload import format_plain
 
-
 pytestmark = pytest.mark.slow
 
 

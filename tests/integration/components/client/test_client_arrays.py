@@ -18,6 +18,8 @@ from support.bus.local_broker import local
 
 pytestmark = pytest.mark.slow
 
+__all__ = ["local"]  # A fixture.
+
 ARRAYS = [
     np.arange(6, dtype=np.uint16).reshape(2, 3),
     np.arange(24, dtype=">i4").reshape(2, 3, 4).T[::2],
