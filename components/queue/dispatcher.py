@@ -110,9 +110,9 @@ class Dispatcher:
         arguments: dict[str, Any] = report | {"take": take}
 
         async def prepare() -> None:
-            if take or (
-                owner and self._table.owners.is_foreign(name, owner)
-            ):  # A put that has returned may have added a job with a higher priority than all known ones.
+            # A put that has returned may have added a job of a higher priority, or one that keeps the queue's owner.
+            wants_foreign_queue = owner and self._table.owners.is_foreign(name, owner)
+            if take or wants_foreign_queue:
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 
