@@ -179,10 +179,9 @@ def cache_by_annotation[Result](function: Callable[[Any], Result]) -> Callable[[
 
     def look_up(annotation: Any) -> Result:
         try:
-            hash(annotation)
-        except TypeError:
+            return cached(annotation)
+        except TypeError:  # It is not hashable.
             return function(annotation)
-        return cached(annotation)
 
     return look_up
 

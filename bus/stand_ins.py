@@ -36,10 +36,13 @@ log = logging.getLogger(__name__)
 
 DecodeHook = Callable[[Any, Any], Any]
 
+_SIMPLE_TYPES = frozenset(map(id, (Any, bool, int, float, str, bytes, list, dict)))
+"""By their ids, because an annotation need not be hashable."""
+
 
 def adapt(annotation: Any, hook: DecodeHook) -> Any:
     """Return the annotation for a msgspec decoder whose `hook` validates stand-ins; raises UsageError."""
-    if not _has_parts_for_pydantic(annotation):
+    if id(annotation) in _SIMPLE_TYPES or not _has_parts_for_pydantic(annotation):
         return annotation
     try:
         hash(annotation)
