@@ -10,8 +10,8 @@ from covey.bus.codec import check_body
 from covey.components.client.queues.bodies import check_size, decompress
 from covey.components.interfaces.queue import MAX_VALUE_BYTES, NO_BODY
 
-NESTING_MARGIN = b"\x91" * 100
-"""MessagePack's heads of 100 nested lists. A value is later read inside a message, and on a deeper stack."""
+NESTING_MARGIN = b"\x91" * 400
+"""MessagePack's heads of 400 nested lists. A value is later read inside a message, and on a deeper stack."""
 RESULT_FRAME_BYTES = 64
 """The keys and the header that are packed with a result. They do not count against its limit."""
 
