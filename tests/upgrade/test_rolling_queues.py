@@ -119,6 +119,35 @@ def test_an_app_works_under_both_dispatchers_and_each_reports_mistakes() -> None
         asyncio.run(check_app_under_each_dispatcher(old, new))
 
 
+REFUSED_PROGRAM = """
+import sys, covey
+
+with covey.connect_sync(sys.argv[1]) as bus:
+    for attempt in (lambda: bus.publish("t", 1, durable=True), lambda: bus.queue("mail").reserve("blog")):
+        try:
+            attempt()
+        except covey.CoveyError as error:
+            print(error.code)
+"""
+
+
+def test_a_program_of_the_previous_release_gets_the_refusals_of_a_new_dispatcher() -> None:
+    with nodes_of(PREVIOUS, CURRENT, CURRENT, isolation="inline") as cluster:
+        old, new, _ = form_with_three_servers(cluster)
+        make_primary(old)
+        with covey.connect_sync(new.state) as bus:
+            bus.queue("audit").subscribe("*")
+            bus.queue("audit").unsubscribe("*")
+            with pytest.raises(covey.NoSubscriber):
+                bus.publish("t", 1, durable=True)
+            make_primary(new)
+            bus.queue("mail").reserve("shop")
+            bus.queue("mail").put()
+        command = [PYTHONS[PREVIOUS], "-c", REFUSED_PROGRAM, old.state]
+        result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE)
+        assert result.stdout.split() == [covey.NoSubscriber.code, covey.Refused.code]
+
+
 @pytest.mark.parametrize("first_version", [PREVIOUS, CURRENT])
 def test_kills_lose_no_job_beside_workers_and_nodes_of_the_previous_release(first_version: str) -> None:
     rng = random.Random(0)
