@@ -155,6 +155,7 @@ answers:
   queue.resume: *pause_change
   queue.subscribe: &subscription_change {queue: text, topics: [text]}
   queue.unsubscribe: *subscription_change
+  queue.disown: {queue: text, former_owner~: text}
 
   group.ls: [groups:GroupSummary]
   group.show: {name: text, view: int, sequence: int, state: any, phase: text, voted: [text], fast: [int],

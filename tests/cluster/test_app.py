@@ -735,6 +735,7 @@ def test_a_renamed_app_replaces_the_slot_of_its_former_name(apps: Apps) -> None:
     apps.start(former)
     [planned] = block_until(lambda: jobs(apps.bus, "ticks"))
     apps.stop()
+    assert apps.bus.call("covey-queue", "disown", queue="ticks") == "former"
     apps.start(scheduled([], cron="@yearly"))
     [job] = jobs(apps.bus, "ticks")
     assert job["id"] != planned["id"]

@@ -49,7 +49,7 @@ TESTED_ELSEWHERE = {
     **{f"queue.{verb}": "unit/cli/test_cli_queue.py" for verb in ("ls", "show", "put", "retry", "rm")},
     **{
         f"queue.{verb}": "cluster/test_durable_events_live.py"
-        for verb in ("subscribe", "unsubscribe", "pause", "resume")
+        for verb in ("subscribe", "unsubscribe", "disown", "pause", "resume")
     },
     "lab.run": "cluster/test_examples.py",
     "registry.offline": "cluster/test_cluster_servers.py",

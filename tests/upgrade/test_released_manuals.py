@@ -25,7 +25,14 @@ class Correction(NamedTuple):
     reason: str
 
 
-CORRECTIONS: list[Correction] = []
+CORRECTIONS: list[Correction] = [
+    Correction(
+        "docs/develop/durable-events.md",
+        "$ covey queue unsubscribe audit",
+        "$ covey queue unsubscribe audit --yes",
+        "The command asks before a topic loses its last queue, because its durable publishes then fail.",
+    ),
+]
 
 
 def git(*arguments: str) -> bytes:
