@@ -53,7 +53,7 @@ def find_layout(value: object) -> Layout | None:
     """Return the layout of a received value, if that is a valid array, unpacked or not."""
     if isinstance(value, msgspec.msgpack.Ext) and value.code == EXTENSION_TYPE:
         with suppress(ValueError):
-            return Layout.read(value.data)
+            return Layout.read(memoryview(value.data))
     return read_layout(value) if is_array(value) else None
 
 
