@@ -378,9 +378,11 @@ def test_a_running_app_misses_no_event_after_a_restore(node: Node, program: Prog
     node.start()
     node.wait_online()
     with covey.connect_sync(node.state) as bus:
+        with pytest.raises(covey.Refused, match="held after a restore"):
+            bus.publish("orders", "early", durable=True)
+        block_until(lambda: "audit" in node.covey("cluster", "resume", "--plan").out)
+        assert node.covey("cluster", "resume", "--yes").code == 0
         bus.publish("orders", "first", durable=True)
-    assert node.call("covey-queue", "jobs", queue="audit")["total"] == 1
-    assert node.covey("cluster", "resume", "--yes").code == 0
     assert block_until(lambda: program.notes("order")) == ["order first"]
     assert "stop such a program first" in node.covey("queue", "unsubscribe", "audit", "--yes").err
     program.wait_for_log("subscribed the queue 'audit' to 'orders' again", 2)

@@ -56,7 +56,7 @@ def _queues() -> dict[str, Arguments]:
         "disown": each(queue=QUEUE),
         "exchange": each(queue=queues, worker="reader", sequence=1, take=10),
         "job": each(queue=queues, id=ids),
-        "statuses": each(queue=queues, ids=[[job_id] for job_id in ids]),
+        "statuses": each(queue=queues, ids=tuple([job_id] for job_id in ids)),
         "jobs": each(queue=queues, state=(None, "failed")) + each(queue=QUEUE, failing=True),
         "pause": each(queue=QUEUE, paused=False),
         "publish": [event, {"topic": OWN_TOPIC, "id": "new"}],
