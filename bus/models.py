@@ -59,13 +59,17 @@ _TEXT_MODULES = frozenset({"ipaddress", "fractions", "zoneinfo"})
 
 
 class DeclaredModel:
-    """A result to send as an instance of `cls`, one of pydantic's classes, of which it may be a subclass."""
+    """A result to send as an instance of `cls`, one of pydantic's classes, of which it may be a subclass.
 
-    __slots__ = ("cls", "value")
+    `limit_dump` limits the records that pydantic does not know, and therefore leaves whole in what it dumps.
+    """
 
-    def __init__(self, cls: Any, value: Any) -> None:
+    __slots__ = ("cls", "limit_dump", "value")
+
+    def __init__(self, cls: Any, value: Any, limit_dump: Callable[[Any], Any] | None) -> None:
         self.cls = cls
         self.value = value
+        self.limit_dump = limit_dump
 
 
 def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
@@ -104,11 +108,15 @@ def encode(value: Any, sends_secrets: bool = False) -> Any:
     """Return the plain form of an object, which for a model is the mapping of its fields; raises TypeError."""
     is_result = type(value) is DeclaredModel
     cls = value.cls if is_result else value.__class__
+    limit_dump = None
     if is_result:
+        limit_dump = value.limit_dump
         value = value.value
     if found := _find_dump(cls, is_result):  # This runs for each model of a long list, so it calls little.
         dump, layout = found
         fields = dump(value)
+        if limit_dump:
+            fields = limit_dump(fields)
         if layout.nested or (layout.optional and not layout.optional_names <= value.model_fields_set):
             fields = unset_fields.mark(value, fields)
         return msgspec.Raw(_encode_secret_fields(fields) if sends_secrets else _encode_fields(fields))
@@ -169,7 +177,7 @@ def _encode_field(sends_secrets: bool, value: Any) -> Any:
     """Convert a value of pydantic's or a model's field that msgpack has no type for, such as a path or a URL."""
     if type(value) is unset_fields.MarkedKey:
         return value.encoded
-    if is_model(type(value)):  # It is within a class that pydantic does not know.
+    if is_model(type(value)) or type(value) is DeclaredModel:  # It is within a class that pydantic does not know.
         return encode(value, sends_secrets)
     from pydantic import TypeAdapter
 

@@ -149,8 +149,25 @@ class _RecordLimiter:
 
     def limit_instance(self, value: Any) -> Any:
         if has_own_fields(self._cls):
-            return DeclaredModel(self._cls, value)
+            return DeclaredModel(self._cls, value, self._limit_dump if self._opaque_limiters else None)
         return value if self._is_exact and not self._has_nested else self.limit_attributes(value)
+
+    @cached_property
+    def _opaque_limiters(self) -> dict[str, _Limiter]:
+        """The limiter of the opaque records in each field that has any, by the field's key."""
+        limiters = {}
+        for field in self._fields:
+            if records := list(filter(_is_opaque, list_parts(field.annotation, enters_models=True))):
+                limiters[field.key] = _Limiter(records)
+        return limiters
+
+    def _limit_dump(self, dump: Any) -> Any:
+        limiters = self._opaque_limiters
+        if getattr(self._cls, "__pydantic_root_model__", False):
+            return _limit_opaque(dump, limiters["root"])
+        if not isinstance(dump, dict):
+            return dump
+        return {key: _limit_opaque(item, limiters[key]) if key in limiters else item for key, item in dump.items()}
 
     def limit_attributes(self, value: Any) -> Any:
         limited = read_tag(self._cls)
@@ -176,6 +193,23 @@ class _RecordLimiter:
                 return None
             keys |= {*read_tag(cls), *read_computed_keys(cls)}
         return keys
+
+
+def _is_opaque(annotation: Any) -> bool:
+    """Whether this is a record whose fields pydantic does not know: a struct or an attrs class."""
+    return is_record(annotation) and any(hasattr(class_of(annotation), mark) for mark in _OPAQUE_MARKS)
+
+
+_OPAQUE_MARKS = ("__struct_fields__", "__attrs_attrs__")
+
+
+def _limit_opaque(dump: Any, limiter: _Limiter) -> Any:
+    """Limit only the opaque records in what pydantic has dumped, since a serializer may have shaped the rest."""
+    if isinstance(dump, dict):
+        return {key: _limit_opaque(item, limiter) for key, item in dump.items()}
+    if isinstance(dump, _LISTS):
+        return [_limit_opaque(item, limiter) for item in dump]
+    return limiter.limit(dump) if _is_opaque(type(dump)) else dump
 
 
 def _keep(value: Any) -> Any:

@@ -7,7 +7,7 @@ import msgspec
 from covey.bus import json_forms
 
 from .fitting import asks_for_array, fit
-from .packing import ArrayFound, decode_plain, has_packed_array, stop_at_array
+from .packing import ArrayFound, decode_plain, stop_at_array
 
 Encoded = bytes | memoryview | msgspec.Raw
 
@@ -22,7 +22,9 @@ def decode_typed(decoder: msgspec.msgpack.Decoder[Any], item: Encoded) -> Any:
     try:
         return decoder.decode(item)
     except (msgspec.ValidationError, ArrayFound) as error:
-        if not (asks_for_array(decoder.type) or json_forms.may_explain(error, item) or has_packed_array(item)):
+        # Plain data can take sixty times the item's size, so an item that is simply invalid is not decoded again.
+        has_met_array = isinstance(error, ArrayFound) or "got `ext`" in str(error)
+        if not (has_met_array or asks_for_array(decoder.type) or json_forms.may_explain(error, item)):
             raise
     never_text = () if json_forms.is_marked(item) else (bytes, bytearray)
     data = fit(decode_plain(item), decoder.type)

@@ -140,6 +140,28 @@ def test_only_the_declared_fields_are_sent(declared: Any, value: Any) -> None:
         assert send(annotation, result)[0] == expected
 
 
+def test_a_struct_in_a_model_has_only_its_declared_fields() -> None:
+    class Seat(msgspec.Struct):
+        holder: User
+
+    class Club(BaseModel, arbitrary_types_allowed=True):
+        seat: Seat
+        members: list[Member]
+        founder: Member
+
+        @field_serializer("founder")
+        def as_label(self, founder: Member) -> dict[str, str]:
+            return {"label": founder.name}
+
+    class League(pydantic.RootModel[dict[str, Club]]):
+        pass
+
+    club = Club(seat=Seat(StoredUser(name="ada")), members=[StoredMember("ada")], founder=StoredMember("ada"))
+    sent = {"seat": {"holder": PUBLIC}, "members": [PUBLIC], "founder": {"label": "ada"}}
+    assert send(Club, club)[0] == sent
+    assert send(League, League({"a": club}))[0] == {"a": sent}
+
+
 def test_a_union_that_names_the_subclass_sends_its_fields() -> None:
     assert send(Person | StoredPerson, StoredPerson("ada"))[0] == {"name": "ada", "password_hash": "x"}
 
