@@ -140,7 +140,7 @@ class Dispatcher:
                 holder = Holder(report["worker"], job.claim)
                 rejections.append(((name, job.id), holder, f"{INVALID_BODY}: {error.message}"))
         if rejections:
-            await self.execute(lambda machine: [machine.reject(*each) for each in rejections], ("exchange", name))
+            await self.execute(partial(_reject, rejections), ("exchange", name))
         return jobs
 
     async def describe(self, key: JobKey, seconds: float) -> JobDetails:
@@ -320,6 +320,11 @@ class Dispatcher:
                 committed.set_exception(_dispatcher_changed_error())
         self._loader.end_waits()
         self._polls.end_all()
+
+
+def _reject(rejections: Sequence[tuple[JobKey, Holder, str]], machine: QueueMachine) -> None:
+    for key, holder, reason in rejections:
+        machine.reject(key, holder, reason)
 
 
 def _publish(events: Sequence[Publication], machine: QueueMachine) -> list[Delivery]:
