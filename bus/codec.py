@@ -46,7 +46,6 @@ Invalid UTF-8 is a ValueError, and a map as a key has been a TypeError in some v
 
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
 _OWN_TOPICS = tuple(f"{name}." for name in (*BUILT_IN, "controller"))
-_QUEUE_TOPICS = "covey-queue."
 _VERSION = bytes([PROTOCOL])
 _START_WITHOUT_HEADERS = _VERSION + b"\xdc\x00\x16"  # The msgpack marker of an array of 22 fields.
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
@@ -157,30 +156,29 @@ def encode_with_secrets(value: Any, topic: str = "") -> bytes:
     """Like `encode_item`, but accept pydantic's secrets, with the marks that hide them from taps.
 
     covey's own services still refuse them, because they store or pass on what they get, which loses the marks. They
-    also take only plain data, so they get arrays as lists. The queue is the exception: it does not read a job's data.
+    also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
     """
+    is_plain_only = "numpy" in sys.modules and topic.startswith(_OWN_TOPICS)
     try:
-        item = encode_item(value)
+        return encode_item(value, _encode_plain_data if is_plain_only else encode)
     except TypeError:
         if topic.startswith(_OWN_TOPICS):
             raise
         return encode_item(value, _encode_secrets)
-    if "numpy" in sys.modules and topic.startswith(_OWN_TOPICS) and not topic.startswith(_QUEUE_TOPICS):
-        return _list_arrays(item)
-    return item
 
 
-def _list_arrays(item: bytes) -> bytes:
-    """Return an item with lists in place of its arrays; raises TooLarge or TypeError."""
+def _convert_to_plain_data(value: Any) -> Any:
+    """An `enc_hook` that also puts lists in place of arrays; raises TypeError."""
+    converted = models.encode(value)
+    if not isinstance(converted, msgspec.Raw | msgspec.msgpack.Ext):
+        return converted
     try:
-        if not packing.has_packed_array(item):
-            return item
-    except DECODE_ERRORS:
-        return item  # Its receiver reports what is wrong with it.
-    try:
-        return encode_item(packing.decode_as_lists(item))
+        return packing.decode_as_lists(encode(converted))
     except ValueError as error:
         raise TypeError(str(error)) from None
+
+
+_encode_plain_data = msgspec.msgpack.Encoder(enc_hook=_convert_to_plain_data).encode
 
 
 def join_items(items: list[bytes]) -> bytes:

@@ -14,12 +14,13 @@ from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
+from .arrays.dtypes import is_scalar_type
 from .pydantic_types import (
     class_of,
     has_own_fields,
     is_record,
     is_union,
-    list_enum_literals,
+    list_changed_members,
     list_members,
     list_parts,
     read_config,
@@ -70,10 +71,16 @@ def _is_converted_first(part: Any) -> bool:
         members = [class_of(strip_metadata(member)) for member in list_members(part)]
         has_lookalike = any(isinstance(cls, type) and issubclass(cls, _LOOKALIKES) for cls in members)
         return has_lookalike or sum(map(is_record, members)) > 1
-    if list_enum_literals(part):
-        return True
     cls = class_of(part)
+    if list_changed_members(part) or _has_fields_set_later(cls) or is_scalar_type(cls):
+        return True
     return hasattr(cls, "__attrs_attrs__") or isinstance(cls, msgspec.StructMeta) or find_decoder(cls) is not None
+
+
+def _has_fields_set_later(cls: Any) -> bool:
+    """Whether this is a plain dataclass with a field that is no parameter, which pydantic would reset."""
+    is_plain_dataclass = isinstance(cls, type) and dataclasses.is_dataclass(cls) and not has_own_fields(cls)
+    return is_plain_dataclass and not all(field.init for field in dataclasses.fields(cls))
 
 
 def _list_unread_keys(cls: Any) -> dict[str, str]:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
-from operator import attrgetter
 from pathlib import PurePath
 from typing import Any, get_origin
 
@@ -167,10 +166,20 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
     if isinstance(value, deque):
         return list
     if isinstance(value, re.Pattern):
-        return attrgetter("pattern")
+        return _spell_pattern
     if packing.is_numpy_value(value):
         return partial(packing.pack, max_bytes=MAX_ENCODED_BYTES)
     return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
+
+
+_FLAG_LETTERS = {re.ASCII: "a", re.IGNORECASE: "i", re.LOCALE: "L", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
+
+
+def _spell_pattern(pattern: re.Pattern[Any]) -> Any:
+    """Return the text of a regular expression, which begins with the flags that it was compiled with."""
+    letters = "".join(letter for flag, letter in _FLAG_LETTERS.items() if pattern.flags & flag)
+    prefix = f"(?{letters})" if isinstance(pattern.pattern, str) else f"(?{letters})".encode()
+    return pattern.pattern if not letters or pattern.pattern.startswith(prefix) else prefix + pattern.pattern
 
 
 def _encode_field(sends_secrets: bool, value: Any) -> Any:
@@ -215,6 +224,8 @@ def decode(annotation: Any, value: Any) -> Any:
         return cls(value)
     if dtypes.is_array_type(cls):
         return dtypes.require_array(value, original)
+    if dtypes.is_scalar_type(cls):
+        return dtypes.convert_scalar(value, cls)
     if isinstance(cls, type) and not issubclass(type(value), cls):
         validate = stand_ins.find_validator(annotation, decode)
         return validate(value) if validate else value

@@ -138,6 +138,19 @@ def list_enum_literals(part: Any) -> list[Enum]:
     return [value for value in values if isinstance(value, Enum) and value != value.value]
 
 
+def list_changed_members(part: Any) -> list[Enum]:
+    """Return the members of an enum or a `Literal` that pydantic would not recognize by what is sent for them."""
+    if isinstance(part, EnumType):
+        members: list[Enum] = list(part)
+        return [member for member in members if read_sent_value(member) != member.value]
+    return list_enum_literals(part)
+
+
+def read_sent_value(member: Enum) -> Any:
+    """Return the plain data that arrives for a member of an enum, such as a list for a tuple."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(member.value, enc_hook=str))
+
+
 def list_members(annotation: Any) -> list[Any]:
     """Return the alternatives that an annotation allows, looking through aliases and unions."""
     if (target := alias_target(annotation)) is not None:

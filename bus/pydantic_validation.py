@@ -37,6 +37,7 @@ from .pydantic_types import (
     is_record,
     is_sent_as_list,
     is_union,
+    list_changed_members,
     list_enum_literals,
     list_members,
     list_parts,
@@ -44,6 +45,7 @@ from .pydantic_types import (
     needs_pydantic,
     read_computed_keys,
     read_fields,
+    read_sent_value,
     read_tag,
     strip_metadata,
 )
@@ -91,7 +93,7 @@ class _Translation:
             return self._translate_union(annotation)
         if cls is not Union and isinstance(cls, type) and not is_known_to_pydantic(cls):
             return self._leave_to_msgspec(annotation)
-        if members := list_enum_literals(annotation):
+        if members := list_changed_members(annotation):
             return Annotated[annotation, BeforeValidator(partial(_find_enum_member, members))]
         if cls in (Literal, re.Pattern, Any, Ellipsis, type(None)):  # pydantic must see these as they are.
             return annotation
@@ -152,7 +154,7 @@ def _is_plain(part: Any) -> bool:
 
 
 def _find_enum_member(members: list[Enum], data: Any) -> Any:
-    return next((member for member in members if member.value == data), data)
+    return next((member for member in members if read_sent_value(member) == data), data)
 
 
 def _is_tag_name(metadata: Any) -> bool:

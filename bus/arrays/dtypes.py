@@ -23,6 +23,12 @@ def is_array_type(annotation: Any) -> bool:
     return numpy is not None and (get_origin(annotation) or annotation) is numpy.ndarray
 
 
+def is_scalar_type(annotation: Any) -> bool:
+    """Whether an annotation is one of numpy's classes for a single element, such as `float32`."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and isinstance(annotation, type) and issubclass(annotation, numpy.generic)
+
+
 def read_scalar_types(annotation: Any) -> list[Any]:
     """Return the classes that `ndarray[shape, dtype[...]]` allows as elements, such as the abstract `floating`."""
     dtypes = get_args(annotation)[1:]
@@ -38,8 +44,7 @@ def _list_classes(part: Any) -> list[Any]:
     if get_origin(part) in (numpy.dtype, UnionType):
         return [cls for argument in get_args(part) for cls in _list_classes(argument)]
     cls = get_origin(part) or part
-    is_scalar_type = isinstance(cls, type) and issubclass(cls, numpy.generic)
-    return [cls if is_scalar_type else numpy.generic]
+    return [cls if is_scalar_type(cls) else numpy.generic]
 
 
 def has_scalar_type(array: Any, scalar_types: Sequence[Any]) -> bool:
@@ -74,6 +79,14 @@ def convert(value: Any, scalar_types: Sequence[Any]) -> Any:
     names = " or ".join(dict.fromkeys(cls.__name__ for cls in scalar_types))
     target = "an array" if names == "generic" else f"an array of {names}"
     raise ValueError(f"{source} cannot be converted to {target} without loss")
+
+
+def convert_scalar(value: Any, scalar_type: Any) -> Any:
+    """Return a plain value as an instance of one of numpy's classes that holds it exactly; raises ValueError."""
+    with suppress(ValueError):
+        if not isinstance(value, list):
+            return convert([value], [scalar_type])[0]
+    raise ValueError(f"the value cannot be converted to {scalar_type.__name__} without loss")
 
 
 def _list_dtypes(scalar_types: Sequence[Any]) -> list[Any]:

@@ -100,14 +100,3 @@ decode_as_lists = msgspec.msgpack.Decoder(ext_hook=list_extension).decode
 
 decode_as_layouts = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 """Decode an item for display, where an array is shown by its dtype and shape."""
-
-_find_array = msgspec.msgpack.Decoder(ext_hook=stop_at_array).decode
-
-
-def has_packed_array(item: bytes | memoryview | msgspec.Raw) -> bool:
-    """Whether an item has an array; raises what msgspec's decoders raise."""
-    try:
-        _find_array(item)
-    except ArrayFound:
-        return True
-    return False

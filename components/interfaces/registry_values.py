@@ -20,11 +20,15 @@ def convert_value[T](key: str, value: Any, annotation: type[T]) -> T:
     subject = f"the value of '{key}'"
     try:
         return models.convert(value, annotation, subject)
-    except Malformed:
-        for meaning in _list_meanings(value) if isinstance(value, str) else ():
-            with suppress(Malformed):
-                return models.convert(meaning, annotation, subject)
-        raise
+    except Malformed as error:
+        refusal = error
+    for meaning in _list_meanings(value) if isinstance(value, str) else ():
+        try:
+            return models.convert(meaning, annotation, subject)
+        except Malformed as error:
+            if isinstance(meaning, dict | list):  # Such a text is clearly JSON, so this error names the wrong field.
+                refusal = error
+    raise refusal
 
 
 def _list_meanings(text: str) -> Iterator[Any]:

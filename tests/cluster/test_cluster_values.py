@@ -52,7 +52,7 @@ def bus(shared: Cluster) -> Iterator[Bus]:
 
 
 def test_a_job_keeps_its_arrays_and_no_daemon_imports_numpy(cluster: Any) -> None:
-    def double(body: NDArray[np.uint16]) -> Any:
+    def double(body: Any) -> Any:  # An annotation would turn a list into an array again.
         return {"doubled": body * 2}
 
     nodes = cluster(2, isolation="inline")

@@ -31,3 +31,8 @@ def test_a_text_is_converted_only_if_it_does_not_fit(text: str, annotation: Any,
 def test_any_other_value_is_refused(value: Any, annotation: Any) -> None:
     with pytest.raises(Malformed, match="the value of '/app/a' does not have the expected type"):
         RegistryEntry("/app/a", value, 1).value_as(annotation)
+
+
+def test_the_error_for_a_text_of_json_names_the_place() -> None:
+    with pytest.raises(Malformed, match=r"Expected `float`, got `str` - at `\$\[1\]`"):
+        RegistryEntry("/app/a", '[1, "x"]', 1).value_as(list[float])
