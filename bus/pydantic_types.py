@@ -10,10 +10,11 @@ from annotationlib import Format
 from collections.abc import Callable, Iterator
 from enum import Enum, EnumType
 from functools import lru_cache, partial
-from types import NoneType
+from types import NoneType, get_original_bases
 from typing import (
     Annotated,
     Any,
+    Generic,
     Literal,
     NamedTuple,
     NotRequired,
@@ -90,7 +91,12 @@ def read_default(annotation: Any, default: Any) -> tuple[Any, Any]:
         return annotation, msgspec.NODEFAULT if default is inspect.Parameter.empty else default
     from pydantic import Field
 
-    options = Field(description=default.description, discriminator=default.discriminator)
+    options = Field(
+        description=default.description,
+        discriminator=default.discriminator,
+        exclude=default.exclude,
+        exclude_if=default.exclude_if,
+    )
     annotation = Annotated[annotation, *default.metadata, options]
     if default.is_required():
         return annotation, msgspec.NODEFAULT
@@ -273,7 +279,7 @@ def _declared_fields(cls: Any) -> Iterator[RecordField]:
             annotation = Annotated[field.annotation, *metadata] if metadata else field.annotation
             yield RecordField(name, field.serialization_alias or name, annotation, field.is_required())
         return
-    hints = get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
+    hints = _read_hints(cls)
     if issubclass(cls, msgspec.Struct):
         defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
         for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
@@ -295,6 +301,17 @@ def _declared_fields(cls: Any) -> Iterator[RecordField]:
         for field in cls.__attrs_attrs__:
             is_required = field.init and field.default is sys.modules["attr"].NOTHING
             yield _read_field(field.name, hints.get(field.name, Any), field.default, is_required)
+
+
+def _read_hints(cls: Any) -> dict[str, Any]:
+    """Return the annotations of a class, with the arguments of its generic bases, as in `class Users(Page[User])`."""
+    hints = get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
+    for base in filter(is_record, get_original_bases(cls)) if issubclass(cls, Generic) else ():
+        inherited = get_type_hints(class_of(base), include_extras=True, format=Format.FORWARDREF)
+        for name, hint in _read_hints(class_of(base)).items():
+            if hints.get(name) == inherited[name]:  # The class has not declared it anew.
+                hints[name] = _fill_in(hint, base)
+    return hints
 
 
 def _discriminator_of(field: Any) -> list[Any]:

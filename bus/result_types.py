@@ -1,73 +1,75 @@
-"""Limits a result to what its annotation declares, so that the further fields of a subclass are not sent.
+"""Turns a result into what its annotation declares, so that nothing else is sent.
 
-The walk follows the value, and a value that the annotation does not describe is sent as it is. An annotation without
-records needs no walk.
+A value that stands for a record is sent as that record, whatever its own class. pydantic converts it to one of its
+classes, and any other record takes its fields from it. A record or container that fits nothing in the annotation raises
+TypeError, whose message has no data. An annotation without records, serializers and secrets needs no walk.
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
-from functools import cached_property
-from typing import Annotated, Any, get_args
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import cached_property, partial
+from typing import Any, Literal, get_args
 
 import msgspec
 
-from . import registered_types
-from .models import DeclaredModel
+from . import models, registered_types, stand_ins
+from .model_input import find_preparer
 from .pydantic_types import (
     RecordField,
     class_of,
     has_own_fields,
-    is_pydantics,
+    is_model,
     is_record,
     is_sent_as_list,
-    list_members,
     list_parts,
-    read_computed_keys,
-    read_config,
     read_fields,
     read_tag,
 )
+from .result_annotations import (
+    SCALARS,
+    admits,
+    flatten,
+    has_serializer,
+    is_a,
+    is_container,
+    is_opaque,
+    is_secret,
+    list_exclusions,
+    list_item_types,
+    needs_walk,
+)
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+Limit = Callable[[Any], Any]
+
 _LISTS = (list, tuple, set, frozenset, deque)
+_ALWAYS_KEPT = (type(None), msgspec.Raw, models.DeclaredModel, BaseException, Awaitable)
 
 
-def find_limiter(annotation: Any) -> Callable[[Any], Any] | None:
+def find_limiter(annotation: Any) -> Limit | None:
     """Return the function that gives the value to send for a result of this type, unless that is always the result."""
-    return _Limiter([annotation]).limit if any(map(_limits_values, list_parts(annotation))) else None
-
-
-def _limits_values(part: Any) -> bool:
-    # covey's own results are sent whole, because a node passes on the fields that a later release has added.
-    is_users_record = is_record(part) and not class_of(part).__module__.startswith(_OWN_PACKAGES)
-    return is_users_record or _has_serializer(part)
-
-
-_OWN_PACKAGES = tuple(f"covey.{name}." for name in ("bus", "cli", "components", "config", "controllers", "plugins"))
-
-
-def _has_serializer(part: Any) -> bool:
-    metadata = part.__metadata__ if class_of(part) is Annotated else ()
-    return any(is_pydantics(item) and type(item).__module__.endswith("functional_serializers") for item in metadata)
-
-
-def _flatten(annotations: list[Any]) -> list[Any]:
-    """Return the alternatives of several annotations. Only those with a serializer keep their metadata."""
-    members = []
-    for member in (member for annotation in annotations for member in list_members(annotation)):
-        is_transparent = class_of(member) is Annotated and not _has_serializer(member)
-        members += _flatten([member.__origin__]) if is_transparent else [member]
-    return members
+    limiter = _Limiter([annotation])
+    return limiter.limit if limiter.is_needed else None
 
 
 class _Limiter:
-    """Limits a value of one of some types. Its parts are made on first use, because types can be recursive."""
+    """Limits a value of one of some types. Its parts are made on first use, because types can be recursive.
 
-    def __init__(self, annotations: list[Any]) -> None:
-        self._members = _flatten(annotations)
-        self._records = [member for member in self._members if is_record(member)]
-        self._by_class: dict[type, Callable[[Any], Any]] = {}
-        self.is_needed = any(_limits_values(part) for member in self._members for part in list_parts(member))
+    A scalar in the place of a record has no fields to hide, so it is sent. The exception is an item of a container
+    (`is_item`), which may be a field of a row that was returned in the place of that container.
+    """
+
+    def __init__(self, annotations: Iterable[Any], *, is_item: bool = False) -> None:
+        self._members = [member for member in flatten(annotations) if member is not type(None)]
+        self._is_item = is_item
+        records = list(filter(is_record, self._members))
+        self._records = [_RecordLimiter(record, records) for record in records]
+        containers = list(filter(is_container, self._members))
+        self._mappings = [each for each in containers if is_a(each, Mapping)]
+        self._lists = [each for each in containers if not is_a(each, Mapping)]
+        self._others = [each for each in self._members if not (is_record(each) or is_container(each))]
+        self._by_class: dict[type, Limit] = {}
+        self._by_item_types: dict[tuple[int, ...], _Limiter] = {}
+        self.is_needed = any(map(needs_walk, self._members))
 
     def limit(self, value: Any) -> Any:
         cls = type(value)
@@ -75,132 +77,197 @@ class _Limiter:
             self._by_class[cls] = self._choose(cls) if self.is_needed else _keep
         return self._by_class[cls](value)
 
-    def _choose(self, cls: type) -> Callable[[Any], Any]:
+    def _choose(self, cls: type) -> Limit:
         """Return how to limit the instances of a class."""
-        for member in filter(_has_serializer, self._members):
-            if any(_may_be_instance(cls, each) for each in _flatten([member.__origin__])):
+        for member in filter(has_serializer, self._members):
+            if admits(member, cls) or (len(self._members) == 1 and not issubclass(cls, _ALWAYS_KEPT)):
                 return _make_serializer(member)
-        if cls in _SCALARS or not registered_types.conversions.keys().isdisjoint(cls.__mro__):
-            return _keep
         for base in cls.__mro__:
-            if records := [record for record in self._records if class_of(record) is base]:
-                return _RecordLimiter(records, cls).limit_instance
-        if any(member in (Any, object) for member in self._members):
+            if records := [record for record in self._records if record.cls is base]:
+                return records[0].limit_instance if len(records) == 1 else partial(self._convert, records)
+        if issubclass(cls, _ALWAYS_KEPT) or any(admits(member, cls) for member in self._others):
             return _keep
-        if issubclass(cls, _LISTS):
-            return self._limit_list
-        if issubclass(cls, dict):
+        if issubclass(cls, str | bytes) and (secrets := list(filter(is_secret, self._others))):
+            return class_of(secrets[0])  # type: ignore[no-any-return]
+        if conversion := _find_conversion(cls):
+            is_declared = any(admits(member, cls) for member in self._members)
+            return _keep if is_declared else lambda value: self.limit(conversion.encode(value))
+        if issubclass(cls, Mapping) and self._mappings:
             return self._limit_mapping
-        if is_record(cls) and not any(_may_be_instance(cls, member) for member in self._members):
-            names = {field.name for field in read_fields(cls)}  # It is of another class, with the declared fields.
-            for record in self._records:
-                if all(field.name in names for field in read_fields(record) if field.is_required):
-                    return _RecordLimiter([record], cls).limit_attributes
-        return _keep
+        if issubclass(cls, _LISTS) and self._lists and not (is_record(cls) and self._records):
+            return self._limit_list
+        has_parts = is_record(cls) or issubclass(cls, (Mapping, *_LISTS))
+        is_lone_scalar = issubclass(cls, SCALARS) and not self._is_item
+        if not has_parts and (is_lone_scalar or self._others or not self._records):
+            return _keep
+        return partial(self._convert, self._records)
+
+    def _convert(self, records: list[_RecordLimiter], value: Any) -> Any:
+        """Limit a value as the record of which it has most fields, among those that it can be."""
+        problems = []
+        for record in sorted(records, key=lambda record: record.rank(value)) if len(records) > 1 else records:
+            try:
+                return record.convert(value)
+            except TypeError as problem:
+                problems.append(str(problem))
+        raise self._mismatch(value, problems)
+
+    def _mismatch(self, value: Any, problems: list[str]) -> TypeError:
+        declared = " | ".join(member.__name__ if isinstance(member, type) else str(member) for member in self._members)
+        message = f"a value of type {type(value).__name__} does not fit the annotation {declared}"
+        return TypeError(f"{message}: {'; '.join(problems)}" if problems else message)
 
     @cached_property
-    def _containers(self) -> list[Any]:
-        return [each for each in self._members if isinstance(class_of(each), type) and not is_record(each)]
+    def _values(self) -> _Limiter:
+        declared = [get_args(each)[-1] if get_args(each) else Any for each in self._mappings]
+        fields = [field.annotation for record in self._records for field in record.fields]
+        return _Limiter([*declared, *fields], is_item=True)
 
-    @cached_property
-    def _lists(self) -> list[Any]:
-        return [each for each in self._containers if get_args(each) and not issubclass(class_of(each), Mapping)]
-
-    @cached_property
-    def _items(self) -> _Limiter:
-        return _Limiter([argument for each in self._lists for argument in get_args(each)])
-
-    @cached_property
-    def _positions(self) -> list[_Limiter]:
-        """The limiter of each item, if the only type of list is a tuple of a fixed length."""
-        if [class_of(each) for each in self._lists] != [tuple] or Ellipsis in get_args(self._lists[0]):
-            return []
-        return [_Limiter([argument]) for argument in get_args(self._lists[0])]
+    def _limit_mapping(self, mapping: Mapping[Any, Any]) -> Any:
+        return {key: self._values.limit(value) for key, value in mapping.items()}
 
     def _limit_list(self, items: Any) -> Any:
-        if len(items) == len(self._positions):
-            return [limiter.limit(item) for limiter, item in zip(self._positions, items, strict=True)]
-        return list(map(self._items.limit, items)) if self._items.is_needed else items
+        if not any(class_of(each) is tuple for each in self._lists):
+            limiter = self._find_item_limiter([(get_args(each) or [Any])[0] for each in self._lists])
+            return list(map(limiter.limit, items)) if limiter.is_needed else items
+        shapes = [list_item_types(each, len(items)) for each in self._lists]
+        if not (fitting := [shape for shape in shapes if len(shape) == len(items)]):
+            raise self._mismatch(items, [f"its length is {len(items)}"])
+        return [self._find_item_limiter(types).limit(item) for item, *types in zip(items, *fitting, strict=True)]
 
-    @cached_property
-    def _limit_mapping(self) -> Callable[[Any], Any]:
-        mappings = [each for each in self._containers if issubclass(class_of(each), Mapping)]
-        if not mappings:
-            return _RecordLimiter(self._records, dict).limit_mapping if self._records else _keep
-        fields = [field.annotation for record in self._records for field in read_fields(record)]
-        values = _Limiter([*(get_args(each)[-1] if get_args(each) else Any for each in mappings), *fields])
-        return lambda mapping: {key: values.limit(value) for key, value in mapping.items()}
+    def _find_item_limiter(self, types: list[Any]) -> _Limiter:
+        key = tuple(map(id, types))  # An annotation need not be hashable.
+        if key not in self._by_item_types:
+            self._by_item_types[key] = _Limiter(types, is_item=True)
+        return self._by_item_types[key]
 
 
 class _RecordLimiter:
-    """Limits a value of the class `actual` to the fields of some records."""
+    """Limits a value to the fields of one record, which is one of `alternatives`."""
 
-    def __init__(self, records: list[Any], actual: type) -> None:
-        self._cls = class_of(records[0])
-        self._is_exact = actual is self._cls
-        self._records = records
-        self._fields: list[RecordField] = [field for record in records for field in read_fields(record)]
-        self._limiters = {
-            label: _Limiter([each.annotation for each in self._fields if label in (each.name, each.key)])
-            for field in self._fields
-            for label in (field.name, field.key)
-        }
-        self._has_nested = any(limiter.is_needed for limiter in self._limiters.values())
+    def __init__(self, record: Any, alternatives: list[Any]) -> None:
+        self._alternatives = alternatives
+        self._record = record
+        self.cls = class_of(record)
+        self.fields = read_fields(record)
+        if hasattr(self.cls, "__attrs_attrs__"):  # msgspec does not send their private fields either.
+            self.fields = [field for field in self.fields if not field.name.startswith("_")]
 
-    def limit_instance(self, value: Any) -> Any:
-        if has_own_fields(self._cls):
-            return DeclaredModel(self._cls, value, self._limit_dump if self._opaque_limiters else None)
-        return value if self._is_exact and not self._has_nested else self.limit_attributes(value)
+    @cached_property
+    def limit_instance(self) -> Limit:
+        """How to limit an instance of the record's class or of a subclass."""
+        if _find_conversion(self.cls):
+            return _keep
+        if not has_own_fields(self.cls):
+            return self._limit_attributes
+        if get_args(self._record):  # The serializer of a generic dataclass does not know its arguments.
+            return _make_serializer(self._record)
+        return partial(models.DeclaredModel, self.cls, limit_dump=self._limit_dump if self._opaque_limiters else None)
+
+    def read(self, value: Any) -> dict[str, Any]:
+        """Return the record's fields that a value has, by their names."""
+        if type(value) in (list, tuple) and is_sent_as_list(self.cls):
+            value = dict(zip([*read_tag(self.cls), *(field.name for field in self.fields)], value, strict=False))
+        get = value.get if isinstance(value, Mapping) else partial(getattr, value)
+        found = {field.name: get(field.name, get(field.key, msgspec.UNSET)) for field in self.fields}
+        return {name: item for name, item in found.items() if item is not msgspec.UNSET}
+
+    def rank(self, value: Any) -> tuple[int, bool]:
+        """Return a key that sorts the better match first. On a tie, a dict is a typed dict."""
+        return -len(self.read(value)), not isinstance(value, dict) or not issubclass(self.cls, dict)
+
+    def convert(self, value: Any) -> Any:
+        """Limit a value of any class; raises TypeError if it cannot be this record."""
+        if has_own_fields(self.cls):
+            return self.limit_instance(self._validate(value))
+        is_positional = isinstance(value, _LISTS) and not is_record(type(value))
+        if isinstance(value, SCALARS) or (is_positional and not is_sent_as_list(self.cls)):
+            raise TypeError("it has no fields")
+        if isinstance(value, Mapping) and any(value.get(key, tag) != tag for key, tag in read_tag(self.cls).items()):
+            raise TypeError(f"its tag is not that of {self.cls.__name__}")
+        found = self.read(value)
+        for index, field in enumerate(self.fields):
+            leaves_gap = is_sent_as_list(self.cls) and index < len(found)
+            if field.name not in found and (field.is_required or leaves_gap):
+                raise TypeError(f"{field.name}: missing")
+            if field.name in found and _is_other_literal(field, found[field.name]):
+                raise TypeError(f"{field.name}: not one of its literal values")
+        return self._limit_fields(found)
+
+    # --- records that are not pydantic's ---
+
+    @cached_property
+    def _senders(self) -> list[tuple[RecordField, Limit, list[Callable[[Any], bool]]]]:
+        """Each field with its limiter, and with the conditions under which it is left out."""
+        return [(field, _Limiter(self._list_types(field)).limit, list_exclusions(field)) for field in self.fields]
+
+    def _list_types(self, field: RecordField) -> list[Any]:
+        """Return a field's type in each alternative that has the same fields, since only their names are compared."""
+        names = {each.name for each in read_fields(self._record)}
+        alike = [fields for fields in map(read_fields, self._alternatives) if {each.name for each in fields} == names]
+        return [each.annotation for fields in alike for each in fields if each.name == field.name]
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        """Whether msgspec sends an instance of exactly this class as it is declared."""
+        return not any(needs_walk(field.annotation) or list_exclusions(field) for field in self.fields)
+
+    def _limit_attributes(self, value: Any) -> Any:
+        return value if type(value) is self.cls and self._is_plain else self._limit_fields(self.read(value))
+
+    def _limit_fields(self, found: dict[str, Any]) -> Any:
+        is_list = is_sent_as_list(self.cls)
+        limited = read_tag(self.cls)
+        for field, limit, exclusions in self._senders:
+            if field.name not in found:
+                continue
+            if not (exclusions and any(excludes(found[field.name]) for excludes in exclusions)):
+                limited[field.key] = limit(found[field.name])
+            elif is_list:  # The later values keep their positions.
+                limited[field.key] = None
+        return list(limited.values()) if is_list else limited
+
+    # --- pydantic's classes ---
+
+    @cached_property
+    def _prepare(self) -> Limit:
+        return find_preparer(self.cls, partial(stand_ins.convert_part, hook=models.decode)) or _keep
+
+    def _validate(self, value: Any) -> Any:
+        from pydantic import ValidationError
+
+        if isinstance(value, Mapping):
+            value = self._prepare(dict(value))
+        elif not is_model(self.cls):  # pydantic reads attributes only for a model.
+            value = self.read(value)
+        validate = self.cls.__pydantic_validator__.validate_python
+        try:
+            return validate(value, strict=False, from_attributes=True, by_alias=True, by_name=True)
+        except ValidationError as error:
+            # A validator's message may quote the data, and a deeper location may be one of its keys.
+            problems = [": ".join(map(str, [*each["loc"][:1], each["type"]])) for each in error.errors()[:5]]
+            raise TypeError(", ".join(problems)) from None
 
     @cached_property
     def _opaque_limiters(self) -> dict[str, _Limiter]:
         """The limiter of the opaque records in each field that has any, by the field's key."""
         limiters = {}
-        for field in self._fields:
-            if records := list(filter(_is_opaque, list_parts(field.annotation, enters_models=True))):
+        for field in self.fields:
+            if records := list(filter(is_opaque, list_parts(field.annotation, enters_models=True))):
                 limiters[field.key] = _Limiter(records)
         return limiters
 
     def _limit_dump(self, dump: Any) -> Any:
         limiters = self._opaque_limiters
-        if getattr(self._cls, "__pydantic_root_model__", False):
+        if getattr(self.cls, "__pydantic_root_model__", False):
             return _limit_opaque(dump, limiters["root"])
         if not isinstance(dump, dict):
             return dump
         return {key: _limit_opaque(item, limiters[key]) if key in limiters else item for key, item in dump.items()}
 
-    def limit_attributes(self, value: Any) -> Any:
-        limited = read_tag(self._cls)
-        for field in self._fields:
-            if (item := getattr(value, field.name, msgspec.UNSET)) is not msgspec.UNSET:
-                limited[field.key] = self._limiters[field.name].limit(item)
-        return list(limited.values()) if is_sent_as_list(self._cls) else limited
 
-    def limit_mapping(self, mapping: dict[Any, Any]) -> Any:
-        limiters = self._limiters
-        return {
-            key: limiters[key].limit(value) if key in limiters else value
-            for key, value in mapping.items()
-            if key in limiters or self._other_keys is None or key in self._other_keys
-        }
-
-    @cached_property
-    def _other_keys(self) -> set[str] | None:
-        """The keys that the records declare beside their fields, or None if they allow any."""
-        keys = set()
-        for cls in map(class_of, self._records):
-            if read_config(cls).get("extra") == "allow" or getattr(cls, "__pydantic_root_model__", False):
-                return None
-            keys |= {*read_tag(cls), *read_computed_keys(cls)}
-        return keys
-
-
-def _is_opaque(annotation: Any) -> bool:
-    """Whether this is a record whose fields pydantic does not know: a struct or an attrs class."""
-    return is_record(annotation) and any(hasattr(class_of(annotation), mark) for mark in _OPAQUE_MARKS)
-
-
-_OPAQUE_MARKS = ("__struct_fields__", "__attrs_attrs__")
+def _is_other_literal(field: RecordField, item: Any) -> bool:
+    return class_of(field.annotation) is Literal and item not in get_args(field.annotation)
 
 
 def _limit_opaque(dump: Any, limiter: _Limiter) -> Any:
@@ -209,22 +276,27 @@ def _limit_opaque(dump: Any, limiter: _Limiter) -> Any:
         return {key: _limit_opaque(item, limiter) for key, item in dump.items()}
     if isinstance(dump, _LISTS):
         return [_limit_opaque(item, limiter) for item in dump]
-    return limiter.limit(dump) if _is_opaque(type(dump)) else dump
+    return limiter.limit(dump) if is_opaque(type(dump)) else dump
 
 
 def _keep(value: Any) -> Any:
     return value
 
 
-def _may_be_instance(cls: type, member: Any) -> bool:
-    declared = class_of(member)
-    if declared is Any or not isinstance(declared, type):
-        return True
-    return declared in cls.__mro__ or (cls is int and declared is float) or (cls is dict and is_record(declared))
+def _find_conversion(cls: type) -> registered_types.Conversion | None:
+    return next(filter(None, map(registered_types.conversions.get, cls.__mro__)), None)
 
 
-def _make_serializer(annotation: Any) -> Callable[[Any], Any]:
+def _make_serializer(annotation: Any) -> Limit:
     from pydantic import TypeAdapter
+    from pydantic_core import PydanticSerializationError
 
     adapter: TypeAdapter[Any] = TypeAdapter(tuple[annotation], config={"arbitrary_types_allowed": True})
-    return lambda value: adapter.dump_python((value,), by_alias=True, round_trip=True)[0]
+
+    def serialize(value: Any) -> Any:
+        try:  # With a warning, pydantic would send a value of another type whole.
+            return adapter.dump_python((value,), by_alias=True, round_trip=True, warnings="error")[0]
+        except PydanticSerializationError:
+            raise TypeError(f"the annotation's serializer failed for a value of type {type(value).__name__}") from None
+
+    return serialize

@@ -24,6 +24,7 @@ from covey.bus.rpc.calls.summed_log import SummedLog
 from covey.bus.rpc.header_context import NO_HEADERS, current_headers
 from covey.bus.rpc.middleware import Message, Wrapping
 from covey.bus.rpc.timing.deadlines import Deadlines
+from covey.bus.secret_values import remember_marked
 from covey.bus.streams import PROVIDER_PREFIX
 from covey.bus.transport.priorities import is_for_user, serves_cluster, without_user_label
 from covey.errors import (
@@ -130,7 +131,10 @@ class RequestDispatcher:
             verb = find_verb(service, envelope, self.cluster_id, self._is_component)
             if envelope.role <= LOOK or service.limits_request_size:
                 _check_size(envelope, body)
-            decoded = verb.decode_arguments(codec.unpack_body(body, envelope.compressed), envelope.count)
+            body = codec.unpack_body(body, envelope.compressed)
+            decoded = verb.decode_arguments(body, envelope.count)
+            if not self._is_component:  # covey's own services are sent no secrets.
+                _remember_secrets(service, body)
         except CoveyError as error:
             self.reject(envelope, error)
             return
@@ -581,6 +585,13 @@ def _withdraw_unstarted(requests: dict[int, _Running]) -> set[int]:
         if execution and execution.withdraw():
             unstarted.add(number)
     return unstarted
+
+
+def _remember_secrets(service: Service, body: bytes | memoryview) -> None:
+    """Have the secrets of a request redacted from the errors that quote them."""
+    # Searching takes about 1 ms per MiB, which only a service that expects secrets spends on a large body.
+    if len(body) <= codec.MAX_BATCH_BYTES or service.secret_arguments:
+        remember_marked(bytes(body))
 
 
 def _check_size(envelope: Envelope, body: bytes | memoryview) -> None:

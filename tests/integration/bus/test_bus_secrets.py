@@ -49,6 +49,17 @@ async def test_a_senders_secrets_are_hidden_on_every_node(folder: Path) -> None:
             assert "ann" in shown and "<redacted>" in shown and "hunter2" not in shown
 
 
+@pytest.mark.parametrize("kind", [ValueError, covey.CoveyError])
+async def test_a_secret_that_a_calls_error_quotes_is_redacted(folder: Path, kind: type[Exception]) -> None:
+    def enter(password: str) -> None:
+        raise kind(f"wrong password {password}")
+
+    async with cluster(folder, 1) as (bus,), bus.serve("vault", {"enter": enter}):
+        with pytest.raises(covey.CoveyError, match="wrong password <redacted>"):
+            await bus.call("vault", "enter", password=SecretStr("open-sesame"))
+        assert "open-sesame" not in await read_tap(bus)
+
+
 async def test_a_services_secret_arguments_are_hidden_even_after_it_has_gone(folder: Path) -> None:
     def enter(user: str, password: SecretStr | None, others: list[Login]) -> str:
         assert password is not None

@@ -5,17 +5,20 @@ from collections.abc import AsyncIterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Any, TypedDict
+from types import MappingProxyType, SimpleNamespace
+from typing import Annotated, Any, NamedTuple, TypedDict, TypeVar
 
+import attrs
 import covey
 import msgspec
 import pydantic
 import pytest
-from covey.bus import codec, models
+from covey.bus import codec, models, secret_values
+from covey.bus.result_types import find_limiter
 from covey.bus.rpc.services.service import Verb
 from covey.testing import clock, cluster, node
 from jsonschema import Draft202012Validator
-from pydantic import BaseModel, Field, Json, PlainSerializer, computed_field, field_serializer
+from pydantic import BaseModel, Field, Json, PlainSerializer, SecretStr, computed_field, field_serializer
 from support.queues.hosted import on_node
 
 __all__ = ["clock", "cluster", "node"]
@@ -138,6 +141,147 @@ def test_only_the_declared_fields_are_sent(declared: Any, value: Any) -> None:
         (Team[declared], Team(value), {"lead": PUBLIC}),
     ]:
         assert send(annotation, result)[0] == expected
+
+
+class Row(NamedTuple):
+    name: str
+    password_hash: str = "hunter2"
+
+
+class NameRow(NamedTuple):
+    name: str
+
+
+class Excluding(User):
+    password_hash: str = Field(exclude=True)
+
+
+class ExcludingIf(User):
+    password_hash: str = Field(exclude_if=bool)
+
+
+class Reshaping(StoredUser):
+    @pydantic.model_serializer
+    def as_public(self) -> dict[str, str]:
+        return {"name": self.name}
+
+
+@pydantic.dataclasses.dataclass
+class ExcludingDataclass:
+    name: str
+    password_hash: str = Field(exclude=True)
+
+
+@dataclass
+class ExcludingPerson(Person):
+    password_hash: Annotated[str, Field(exclude=True)]
+
+
+@dataclass
+class ExcludingByDefault(Person):
+    password_hash: str = Field(exclude=True)
+
+
+@attrs.define
+class Private:
+    name: str
+    _password_hash: str = "hunter2"
+
+
+@dataclass
+class UserTeam(Team[User]):
+    pass
+
+
+@pydantic.dataclasses.dataclass
+class Crew[T]:
+    lead: T
+
+
+class Failure(BaseModel):
+    error: str
+
+
+ROW = Row("ada")._asdict()
+STORED = StoredUser(**ROW)
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        *(User, Person, Member, Named, Private, Failure | User, TypeVar("Bound", bound=User)),
+        *(Excluding, ExcludingIf, Reshaping, ExcludingDataclass, ExcludingPerson, ExcludingByDefault),
+    ],
+)
+def test_any_value_with_the_fields_is_sent_as_the_declared_record(declared: Any) -> None:
+    private = ROW | {"_password_hash": "hunter2"}
+    for value in (private, MappingProxyType(ROW), Row("ada"), STORED, SimpleNamespace(**ROW)):
+        assert send(declared, value)[0] == PUBLIC
+        assert send(list[declared], [value])[0] == [PUBLIC]
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "expected"),
+    [
+        (UserTeam, UserTeam(STORED), {"lead": PUBLIC}),
+        (Team[int] | Team[User], Team(STORED), {"lead": PUBLIC}),
+        (Crew[User], Crew(STORED), {"lead": PUBLIC}),
+        (ExcludingPerson, ExcludingPerson(**ROW), PUBLIC),
+        (ExcludingByDefault, ExcludingByDefault(**ROW), PUBLIC),
+        (NameRow, Row("ada"), ["ada"]),
+        (NameRow, ("ada",), ["ada"]),
+        (NameRow, ROW, ["ada"]),
+        (tuple[Any, *tuple[User, ...], int], (ROW, ROW, STORED, 1), [ROW, PUBLIC, PUBLIC, 1]),
+        (tuple[str, int] | tuple[str, User], ("a", STORED), ["a", PUBLIC]),
+        (Link, {"clicks": 3}, {"Clicks": 3}),
+        (Closed, {"cents": 1, "taken": NOON}, {"amountCents": 1, "taken": int(NOON.timestamp()), "count": 2}),
+        (User, None, None),
+        (User, "unknown", "unknown"),
+        (User | dict[str, Any], ROW, ROW),
+    ],
+)
+def test_results_of_other_shapes(declared: Any, value: Any, expected: Any) -> None:
+    assert send(declared, value)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (User, [STORED]),
+        (Person, [STORED]),
+        (User, {"name": ["hunter2"]}),
+        (Named, {"password_hash": "hunter2"}),
+        (Failure | Person, {"password_hash": "hunter2"}),
+        (list[User], STORED),
+        (list[User], Row("ada")),
+        (dict[str, User], ROW),
+        (tuple[User, int], (STORED, 1, 2)),
+    ],
+)
+def test_a_result_that_does_not_fit_is_refused_without_its_data(declared: Any, value: Any) -> None:
+    with pytest.raises(TypeError, match="does not fit the annotation") as raised:
+        send(declared, value)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_plain_string_for_a_secret_is_marked() -> None:
+    class Token(BaseModel):
+        text: SecretStr
+
+    for declared, value in [(SecretStr, "hunter2"), (Token, {"text": "hunter2"}), (Team[SecretStr], Team("hunter2"))]:
+        item = codec.encode_with_secrets(find_limiter(declared)(value))
+        assert b"hunter2" in item and b"hunter2" not in secret_values.hide_marked(item)
+
+
+@on_node
+async def test_the_caller_and_the_log_are_told_of_a_result_that_does_not_fit(node, caplog):
+    def get() -> User:
+        return [STORED]
+
+    async with node.bus.serve("users", {"get": get}):
+        with pytest.raises(covey.CoveyError, match="list does not fit the annotation User"):
+            await node.bus.call("users", "get")
+    assert "list does not fit the annotation User" in caplog.text and "hunter2" not in caplog.text
 
 
 def test_a_struct_in_a_model_has_only_its_declared_fields() -> None:
