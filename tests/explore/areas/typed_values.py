@@ -4,8 +4,6 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 
 import covey
-import numpy
-from numpy.typing import NDArray
 from pydantic import BaseModel, Field
 
 from explore.sites import NODES
@@ -52,14 +50,16 @@ async def price(value: Price) -> Price:
     return value
 
 
-async def frame(pixels: NDArray[numpy.uint16]) -> NDArray[numpy.uint16]:
-    return pixels
-
-
 class TypedValues(Area):
     @step("messages", node=NODES, target=NODES)
     async def send_typed_values(self, node: str, target: str) -> None:
         """Send a union's members, a model with aliases and an array to a program on `target`, and get a subclass."""
+        import numpy  # `make test` imports the areas, but does not install numpy.
+        from numpy.typing import NDArray
+
+        async def frame(pixels: NDArray[numpy.uint16]) -> NDArray[numpy.uint16]:
+            return pixels
+
         site = self.world.site
         if not (site.is_running(node) and site.is_running(target)):
             return
@@ -75,6 +75,9 @@ class TypedValues(Area):
                     self.world.report("value-refused", f"a valid value from {node} to {target}: {error}")
 
     async def _compare(self, bus: covey.Connection, target: str) -> None:
+        import numpy
+        from numpy.typing import NDArray
+
         pixels = numpy.arange(6, dtype=numpy.uint16).reshape(2, 3)
         for annotation, method, arguments, expected in [
             (Home | Move, "run", {"command": Home("x")}, Home("x")),

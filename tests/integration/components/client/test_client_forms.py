@@ -14,7 +14,7 @@ FORMS = [name.removeprefix("Sync") for name in covey.__all__ if name.startswith(
 PAIRS = {name: f"Sync{name}" for name in FORMS} | {"RegistryWatch": "SyncIterator", "ResourceWatch": "SyncIterator"}
 
 ONLY_ASYNC = {
-    "Subscription": {"keeps_encoding", "middleware"},
+    "Subscription": {"keeps_encoding", "middleware", "skip_decoding"},
     "RegistryWatch": {"batches"},
     # Components use these, and they always run on an event loop.
     "Connection": {"holds_leases", "inherits_headers", "middleware", "open", "relays_errors", "soon"},
