@@ -86,11 +86,13 @@ class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
 
     `owner` names the worker's program. A worker that `takes_encoded_body` decodes and validates each body itself.
+    `wait_ready` explains `starts_early`.
     """
 
     attempts: Attempts | None = None
     timeout: TimeoutSeconds | None = None
     owner: Maybe[Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]] = msgspec.UNSET
+    starts_early: bool = False
     takes_encoded_body: bool = False
 
 
@@ -397,10 +399,12 @@ class QueueMethods(Protocol):
         are then that `owner`, and an `expiry` that changes while it is alive.
         """
 
-    async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool:
+    async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool | Assignment:
         """Wait up to `wait` seconds for a job to be available, and return whether one is. This renews no lease.
 
-        Only `exchange` hands the job out. `worker` is ignored: the workers of 0.10.0 send it.
+        A `worker` that names itself and `starts_early` may get the job instead of True. It may start that job if the
+        `claim` is its next `sequence`. Either way, it makes an exchange at once, whose response repeats the job if it
+        is `running`.
         """
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:

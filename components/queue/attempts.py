@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from .job_data import pack_result
 from .job_keys import FOLLOW_UP_ALLOWANCE, PLAIN_EVENT_SUFFIX
-from .jobs import MAX_LOST_CLAIMS, NO_DATA, Done, Failed, History, Holder, LostClaim, Runnable, Running
+from .jobs import MAX_LOST_CLAIMS, NO_DATA, Done, Failed, History, Holder, LostClaim, Offered, Runnable, Running
 from .limits import Limits
 from .table import JobTable
 
@@ -47,9 +47,8 @@ class Attempts:
         job = self._table.jobs.get(key)
         if job is None:
             return False
-        holder = job.latest_holder
-        if holder and holder.matches(worker, claim):
-            if holder.is_offer and isinstance(job, Running):  # The worker has taken up an offer of 0.10.0.
+        if job.has_claim(worker, claim):
+            if isinstance(job, Offered):  # The worker confirms that it has the job.
                 self._table.move(key, job.to_running(Holder(worker, claim.claim), job.history.attempt, defaults))
             return True
         return isinstance(job, Runnable) and self._restore_lost_claim(key, job, worker, claim)
@@ -175,15 +174,18 @@ class Attempts:
 
 def _describe_loss(job: Running, is_prefetched: bool) -> LostClaim:
     """Return the claim of a job's running attempt as a lost one."""
-    holder = job.holder
     return LostClaim(
-        holder.worker, holder.claim, holder.is_offer, attempt=job.history.attempt, is_prefetched=is_prefetched
+        job.holder.worker,
+        job.holder.claim,
+        is_offer=isinstance(job, Offered),
+        attempt=job.history.attempt,
+        is_prefetched=is_prefetched,
     )
 
 
 def _loss_uses_attempt(job: Running, lost: LostClaim, has_other_suspects: bool) -> bool:
     """Return whether a job pays for the loss of its worker. The other suspects are jobs in the worker's process."""
-    if lost.is_offer:  # The worker may never have heard of the job. 0.10.0 started no job's only attempt in this way.
+    if lost.is_offer:  # The worker may never have heard of the job. No job's only attempt starts under an offer.
         return False
     if job.spec.attempts == 1:  # The job may have run, and must not run twice.
         return True

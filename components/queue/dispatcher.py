@@ -1,19 +1,22 @@
 """Runs the state machine, and holds each response back until the state behind it is durable.
 
+`offers.py` describes the one exception.
+
 The requests that arrive during one commit share the next, so batches grow with the load and need no timer.
 `lanes.py` describes how the queues share a commit.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import covey
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.components.client.queues.bodies import INVALID_BODY
-from covey.components.interfaces.queue import Assignment, Exchanged, JobDetails, JobKey, JobStatus, Stats
+from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchanged, JobDetails, JobKey, JobStatus, Stats
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
@@ -22,6 +25,7 @@ from .jobs import NO_DATA, Holder, Job
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
+from .offers import has_other_news, list_confirmed
 from .polls import Polls, wait_up_to
 from .records import Publication
 from .responses import Assignments, build_status, describe
@@ -40,6 +44,19 @@ Prepare = Callable[[], Awaitable[object]]
 
 WITHHELD_SECONDS = 0.25
 """The delay of a worker that gets none of the ready jobs. Its poll ends at once, so it would ask without a pause."""
+
+CONFIRMED_SECONDS = RENEW_SECONDS + 1.0
+"""How long after a commit an offer may be used. An idle worker's renewals keep confirming the fence."""
+
+
+class _Exchange(NamedTuple):
+    """What the machine has made of an exchange. `assigned` has the jobs of the response as they were at that moment."""
+
+    response: Exchanged
+    assigned: list[Job]
+    has_ready_jobs: bool
+    only_confirms: bool
+    """Whether the worker only says that it has its offered job, which another dispatcher would believe too."""
 
 
 class Dispatcher:
@@ -107,7 +124,6 @@ class Dispatcher:
         has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
         take = 0 if has_emptied_queue else report["take"]
         owner = report["defaults"].owner if report.get("defaults") else None
-        arguments: dict[str, Any] = report | {"take": take}
 
         async def prepare() -> None:
             # A put that has returned may have added a job of a higher priority, or one that keeps the queue's owner.
@@ -116,15 +132,13 @@ class Dispatcher:
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 
-        def apply(machine: QueueMachine) -> tuple[Exchanged, list[Job], bool]:
-            response = machine.exchange(**arguments)
-            return response, [self._table.jobs[name, job.id] for job in response.jobs], machine.can_hand_out(name)
-
         size = estimate_exchange(report["outcomes"], min(take, self._machine.count_ready(name)))
-        response, assigned, has_ready_jobs = await self.execute(apply, ("exchange", name), prepare, size)
-        if take and has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
+        async with self._take_turn(("exchange", name), prepare, size):
+            exchange = await self._apply(partial(_exchange, report, take), is_stored=lambda made: made.only_confirms)
+        response = exchange.response
+        if take and exchange.has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
-        bodies = await self._read_bodies(name, [job.id for job in response.jobs], assigned)
+        bodies = await self._read_bodies(name, [job.id for job in response.jobs], exchange.assigned)
         found = [(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
         return Exchanged(await self._add_bodies(report, found), response.lost)
 
@@ -191,18 +205,52 @@ class Dispatcher:
         size: int = 0,
     ) -> T:
         """Apply an operation that writes about `size` bytes in its lane's turn, and return its result once stored."""
+        async with self._take_turn(lane, prepare, size):
+            return await self._apply(operation)
+
+    @asynccontextmanager
+    async def _take_turn(self, lane: Lane, prepare: Prepare | None, size: int) -> AsyncIterator[None]:
+        """Hold `size` bytes of a lane, and have the table ready for an operation."""
         async with self._lanes.hold(lane, size):
             if prepare:
                 await _reading(prepare())
             self._table.now = self._now().timestamp()
-            return await self._apply(operation)
+            yield
 
-    async def wait_for(self, name: str, seconds: float) -> bool:
+    async def wait_for(self, name: str, seconds: float, worker: str | None = None) -> bool:
         """Return whether a queue has a job to hand out within `seconds`. That may rest on uncommitted state."""
         await self._loader.wait_for(name)
+        if worker and self._machine.offers.list_unconfirmed(name, worker):  # Its exchange settles who has that job.
+            return True
         if not seconds:
             await _reading(self._follower.catch_up())
-        return bool(await self._polls.wait([name], 0.0 if self._has_ended else seconds))
+        return bool(await self._polls.wait([name], 0.0 if self._has_ended else seconds, worker))
+
+    async def wait_for_job(self, name: str, seconds: float, worker: str | None) -> bool | Assignment:
+        """Like `wait_for`, but return the job itself if the worker may start it under its offer."""
+        is_ready = await self.wait_for(name, seconds, worker)
+        is_only_writer = not self._has_ended and self._clock() - self._storage.confirmed_at < CONFIRMED_SECONDS
+        if worker and is_only_writer and self._machine.can_hand_out(name):
+            return self._use_offer(name, worker) or is_ready
+        return is_ready
+
+    def _use_offer(self, name: str, worker: str) -> Assignment | None:
+        """Hand out the job that a worker's offer covers, if there is one and its body is at hand."""
+        self._table.now = self._now().timestamp()
+        found = self._machine.offers.find_job(name, worker)
+        if found is None:
+            return None
+        key, job = found
+        data = self._bodies.peek(key, job)
+        if data is None:
+            return None
+        defaults = self._table.queues[name].workers[worker].defaults
+        try:
+            assignment = self._assignments.add_body(name, job.assign(key[1]), data, defaults)
+        except covey.CoveyError:  # The body is invalid. The worker's exchange fails the job.
+            return None
+        self._machine.offers.use(key, job)
+        return assignment
 
     async def _wait_for_jobs(self, name: str, keys: list[JobKey], seconds: float) -> list[JobKey]:
         """Wait up to `seconds` until one of a queue's jobs is finished or gone, and return all that are."""
@@ -211,16 +259,25 @@ class Dispatcher:
             await _reading(self._follower.catch_up())
         return await self._polls.wait(keys, 0.0 if self._has_ended else seconds)
 
-    async def _apply[T](self, operation: Callable[[QueueMachine], T]) -> T:
-        """Apply an operation now, and return its result after the next commit."""
+    async def _apply[T](
+        self, operation: Callable[[QueueMachine], T], is_stored: Callable[[T], bool] = lambda _: False
+    ) -> T:
+        """Apply an operation now, and return its result after the next commit, or at once if that `is_stored`."""
         if self._has_ended:
             raise _dispatcher_changed_error()
         try:
-            return operation(self._machine)
-        finally:  # An error such as "no such job" also reveals state, so it waits for the commit too.
-            self._has_requests.set()
-            self._uncommitted.append(asyncio.get_running_loop().create_future())
-            await self._uncommitted[-1]
+            result = operation(self._machine)
+        except Exception:  # An error such as "no such job" also reveals state.
+            await self._wait_for_commit()
+            raise
+        if not is_stored(result):
+            await self._wait_for_commit()
+        return result
+
+    async def _wait_for_commit(self) -> None:
+        self._has_requests.set()
+        self._uncommitted.append(asyncio.get_running_loop().create_future())
+        await self._uncommitted[-1]
 
     async def _read_bodies(self, name: str, ids: list[str], assigned: list[Job]) -> list[bytes | None]:
         """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""
@@ -276,6 +333,7 @@ class Dispatcher:
         self._committing = self._uncommitted
         self._uncommitted = []
         changed_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
+        self._machine.offers.begin_commit(changed_queues)
         self._polls.wake([*changes.jobs, *changed_queues])
         self._loader.drop_bodies(changes.jobs)
         self.done_jobs.begin_commit(changes.jobs)
@@ -284,6 +342,7 @@ class Dispatcher:
         if self._committing or not changes.is_empty:
             await self._storage.commit(changes)
         self.done_jobs.end_commit()
+        self._machine.offers.end_commit(changed_queues, self._storage.written_revision)
         for committed in self._committing:
             if not committed.cancelled():
                 committed.set_result(None)
@@ -320,6 +379,26 @@ class Dispatcher:
                 committed.set_exception(_dispatcher_changed_error())
         self._loader.end_waits()
         self._polls.end_all()
+
+
+def _exchange(report: dict[str, Any], take: int, machine: QueueMachine) -> _Exchange:
+    """Apply a worker's report, hand out up to `take` jobs, and update the queue's offer."""
+    name = report["queue"]
+    worker = report["worker"]
+    running = report.get("running", ())
+    unconfirmed = machine.offers.list_unconfirmed(name, worker)
+    arguments: dict[str, Any] = report | {"take": take}
+    response = machine.exchange(**arguments)
+    has_free_slot = len(response.jobs) < report["take"]
+    machine.offers.update(name, worker, has_free_slot=has_free_slot, has_new_claims=bool(response.jobs or unconfirmed))
+
+    confirmed = list_confirmed(unconfirmed, running, report["outcomes"], response)
+    has_confirmed_all = bool(confirmed) and confirmed == unconfirmed
+    only_confirms = has_confirmed_all and not has_other_news(running, report["outcomes"], response)
+    # Taps hide polls, so the response repeats a job that has started early.
+    response.jobs.extend(machine.table.get_running((name, job_id)).assign(job_id) for job_id in confirmed)
+    assigned = [machine.table.jobs[name, job.id] for job in response.jobs]
+    return _Exchange(response, assigned, machine.can_hand_out(name), only_confirms)
 
 
 def _reject(rejections: Sequence[tuple[JobKey, Holder, str]], machine: QueueMachine) -> None:

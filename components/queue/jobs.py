@@ -5,6 +5,8 @@
        |          +- Failed +   |
        +------------------------+
 
+A ready job that starts early is `Offered` before it is `Running`.
+
 Jobs are immutable: a change replaces the job in the table. `records.py` converts them to and from what is stored.
 """
 
@@ -79,31 +81,28 @@ class Body(Struct, frozen=True, gc=False):
 
 
 class Holder(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The worker that was given a job, and its `claim`: the sequence number of the exchange that handed the job out.
-
-    `is_offer` comes from a dispatcher of 0.10.0, which let a worker start a job before the claim was stored. The worker
-    may not know of such a job. If it does, it has the job under some claim that is higher than `claim`.
-    """
+    """The worker that was given a job, and its `claim`: the sequence number of the exchange that handed the job out."""
 
     worker: str
     claim: int
-    is_offer: bool = False
-
-    def matches(self, worker: str, reported: Claim) -> bool:
-        """Return whether the claim that a worker reports is this one."""
-        if self.worker != worker:
-            return False
-        return reported.claim > self.claim if self.is_offer else reported.claim == self.claim
 
 
 class LostClaim(Holder, frozen=True, kw_only=True):
     """The claim of a worker that fell silent during the job's `attempt`. That worker may only be late, and return.
 
     If the job `is_prefetched`, it had not begun, and so is not suspected of having stopped the worker.
+    `is_offer` says that the job was `Offered`.
     """
 
+    is_offer: bool = False
     attempt: int
     is_prefetched: bool = False
+
+    def matches(self, worker: str, reported: Claim) -> bool:
+        """Return whether the claim that a worker reports is this one."""
+        if self.worker != worker:
+            return False
+        return reported.claim > self.claim if self.is_offer else reported.claim == self.claim
 
 
 class History(Struct, frozen=True, gc=False):
@@ -171,6 +170,10 @@ class Job(Struct, frozen=True, gc=False):
         if len(lost_claims) >= MAX_LOST_CLAIMS:
             return True
         return sum(not claim.is_prefetched for claim in lost_claims) >= LOSSES_BEFORE_RUNNING_ALONE
+
+    def has_claim(self, worker: str, reported: Claim) -> bool:
+        """Return whether the claim that a worker reports is that of the job's latest holder."""
+        return self.latest_holder == Holder(worker, reported.claim)
 
     def precedes(self, cutoff: Cutoff | None, state: State | None) -> bool:
         """Return whether an earlier listing of the jobs in `state` has shown this one. None stands for any state.
@@ -241,6 +244,11 @@ class Runnable(Job, frozen=True):
         history = replace(self.history, attempt=attempt, reporter=None)
         return Running(self.spec.with_defaults(defaults, attempt), history, self.since, self.body, holder)
 
+    def to_offered(self, holder: Holder, defaults: JobDefaults | None = None) -> Offered:
+        """Return a new job in its first attempt, under the offer of the holder's worker."""
+        history = replace(self.history, attempt=1)
+        return Offered(self.spec.with_defaults(defaults, 1), history, self.since, self.body, holder)
+
 
 class Ready(Runnable, frozen=True):
     """The job waits for a worker."""
@@ -295,6 +303,21 @@ class Running(Runnable, frozen=True):
             has_lost_worker=bool(self.history.lost_claims) or UNSET,
             is_unrepeatable=self.history.is_unrepeatable or UNSET,
         )
+
+
+class Offered(Running, frozen=True):
+    """The job may have started under an offer (see `offers.py`). Its worker has yet to say whether it has the job.
+
+    If it does, it has the job under some claim that is higher than the holder's.
+    """
+
+    def has_claim(self, worker: str, reported: Claim) -> bool:
+        """Return whether a worker reports a claim that the offer covers."""
+        return worker == self.holder.worker and reported.claim > self.holder.claim
+
+    def assign(self, job_id: str) -> Assignment:
+        """Return the job as the worker's next exchange would hand it out, without the body."""
+        return replace(super().assign(job_id), claim=self.holder.claim + 1)
 
 
 class Failed(Runnable, frozen=True):

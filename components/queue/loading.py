@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from .bodies import Bodies
 from .job_keys import JOBS_PREFIX, STATES_PREFIX
 from .jobs import Delayed, Done, Job, Ready, Runnable, Undecodable
-from .records import NUMBERS_PER_REVISION, apply_offer, apply_state, decode_job, is_state
+from .offers import Offers
+from .records import NUMBERS_PER_REVISION, apply_state, decode_job, is_state
 from .storage import Entry, Storage
 from .table import JobTable
 from .transactions import Changes
@@ -62,9 +63,10 @@ class Loader:
         self._table = table
         self._bodies = bodies
         self._commit = commit
+        self._offers = Offers(table)
         self._listed = {name: asyncio.Event() for name, queue in table.queues.items() if not queue.is_listed}
         for name in table.offers.texts.keys() - self._listed:
-            table.offers.discard(name)
+            self._offers.inherit(name, put_keys=())
 
     async def run(self) -> None:
         """List all queues."""
@@ -101,6 +103,8 @@ class Loader:
                 job = decode_job(entry.value, entry.revision, self._table.now)
                 spec = replace(job.spec, created=self._table.now)  # The put has the time of its caller's node.
                 self._add_put(entry.key, replace(job, spec=spec, since=self._table.now))
+                if isinstance(job, Ready):
+                    self._table.queues[entry.key[0]].last_put = entry.revision
 
     def drop_bodies(self, changes: Mapping[JobKey, Job | None]) -> None:
         """Take the bodies of the jobs that the dispatcher has added out of the table, once they are being stored."""
@@ -113,7 +117,7 @@ class Loader:
         states = {
             entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page
         }
-        new_keys = []
+        put_keys = []
         async for page in self._storage.read_pages(JOBS_PREFIX, name):
             for key, value, revision in page:
                 if revision > self._storage.takeover_revision:  # The follower adds this job.
@@ -125,21 +129,12 @@ class Loader:
                     self._add(key, job)
                 else:
                     self._add_put(key, job)
-                    new_keys.append(key)
+                    put_keys.append(key)
                 self._table.queues[name].unlisted -= 1
             if self._table.changes:  # So that they do not pile up.
                 await self._commit(lambda _: None)
         self._table.finish_listing(name)
-        if name in self._table.offers.texts:
-            self._inherit_offer(name, new_keys)
-
-    def _inherit_offer(self, name: str, new_keys: list[JobKey]) -> None:
-        """Keep the oldest new job for the worker that a dispatcher of 0.10.0 may have let start it without a claim."""
-        ready = {key: job for key in new_keys if isinstance(job := self._table.jobs.get(key), Ready)}
-        if ready:
-            oldest = min(ready, key=lambda key: (ready[key].spec.number, ready[key].spec.created))
-            self._table.move(oldest, apply_offer(ready[oldest], self._table.offers.texts[name]))
-        self._table.offers.discard(name)
+        self._offers.inherit(name, put_keys)
 
     def _add_put(self, key: JobKey, job: Job) -> None:
         """Add a job that has no stored state yet. A put stores only the length of a delay, so its end is stored now."""
@@ -156,7 +151,7 @@ class Loader:
             self._table.mark_changed(key)
 
     def _without_body(self, key: JobKey, job: Job) -> Job:
-        """Return a job without its body, and offer that to the cache."""
+        """Return a job without its body, and pass that to the cache."""
         if not isinstance(job, Runnable) or not job.data:
             return job
         self._bodies.keep(key, job, len(self._table.queues[key[0]].by_state["ready"]))

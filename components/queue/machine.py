@@ -2,7 +2,7 @@
 
 `jobs.py` has the states of a job. This machine leaves some topics to other modules: `handout.py` chooses a worker's
 jobs, `attempts.py` ends their attempts, `expiry.py` ends delays and deletes old jobs, `limits.py` decides what has
-room, and `owners.py` which app may work on a queue.
+room, `owners.py` which app may work on a queue, and `offers.py` which job may start before its claim is stored.
 
 A put adds its job without this machine, which learns of it from the registry.
 
@@ -59,6 +59,7 @@ from .jobs import (
     Undecodable,
 )
 from .limits import Limits
+from .offers import Offers
 from .records import Publication
 from .table import JobTable, Lease
 
@@ -81,6 +82,7 @@ class QueueMachine:
         self.limits = Limits(self.table)
         self.is_held = is_held
         self.expiry = Expiry(self.table)
+        self.offers = Offers(self.table)
         self._attempts = Attempts(self.table, self.limits)
 
     # --- events ---
@@ -224,7 +226,7 @@ class QueueMachine:
     def _is_running(self, queue: str, worker: str, claim: Claim) -> bool:
         """Return whether a job is running under the claim that a worker reports."""
         job = self.table.jobs.get((queue, claim.id))
-        return isinstance(job, Running) and job.holder.matches(worker, claim)
+        return isinstance(job, Running) and job.has_claim(worker, claim)
 
     def reject(self, key: JobKey, holder: Holder, reason: str) -> None:
         """Fail a job that `holder` was to get, but whose body cannot be sent."""
@@ -263,6 +265,7 @@ class QueueMachine:
                     self._enforce_deadlines(name, worker)
             if not queue.workers and not self._is_in_use(name):
                 del self.table.queues[name]
+        self.offers.withdraw_stale()
 
     def _is_in_use(self, name: str) -> bool:
         """Whether a queue has anything but workers."""
@@ -310,6 +313,7 @@ class QueueMachine:
         if is_paused:
             self.limits.require_queue(queue)
             self.table.paused.set(queue, "")
+            self.table.offers.discard(queue)
         else:
             self.table.paused.discard(queue)
         return is_paused != was_paused

@@ -27,14 +27,15 @@ class Polls:
 
     def __init__(self, machine: QueueMachine) -> None:
         self._machine = machine
-        self._open: dict[Subject, dict[asyncio.Event, None]] = {}  # The oldest poll comes first.
+        self._open: dict[Subject, dict[asyncio.Event, str | None]] = {}
+        """The polls, oldest first, each with its worker if that has named itself."""
 
-    async def wait[T: Subject](self, subjects: Sequence[T], seconds: float) -> list[T]:
+    async def wait[T: Subject](self, subjects: Sequence[T], seconds: float, worker: str | None = None) -> list[T]:
         """Return, within `seconds`, the queues that have a job to hand out, or the jobs that are finished or gone."""
         if seconds and not any(map(self._can_end, subjects)):
             event = asyncio.Event()
             for subject in subjects:
-                self._open.setdefault(subject, {})[event] = None
+                self._open.setdefault(subject, {})[event] = worker
             try:
                 await wait_up_to(event, seconds)
             finally:
@@ -45,15 +46,19 @@ class Polls:
         return [subject for subject in subjects if self._can_end(subject)]
 
     def wake(self, changed: Iterable[Subject]) -> None:
-        """End the polls that a change concerns. A single job first wakes only the worker that has waited longest."""
+        """End the polls that a change concerns. A single job first wakes only one worker."""
         for subject in filter(self._can_end, self._open.keys() & changed):
-            polls = self._open[subject]
-            is_single = isinstance(subject, str) and len(polls) > 1 and self._machine.count_ready(subject) == 1
-            if is_single:
-                next(iter(polls)).set()
+            if isinstance(subject, str) and len(self._open[subject]) > 1 and self._machine.count_ready(subject) == 1:
+                self._choose_poll(subject).set()
                 asyncio.get_running_loop().call_later(HEAD_START_SECONDS, self._wake_all, subject)
             else:
                 self._wake_all(subject)
+
+    def _choose_poll(self, name: str) -> asyncio.Event:
+        """Return the poll of the worker that has a queue's offer, or else the one that has waited longest."""
+        polls = self._open[name]
+        chosen = self._machine.offers.find_worker(name)
+        return min(polls, key=lambda event: chosen is None or polls[event] != chosen)
 
     def end_all(self) -> None:
         """End every poll."""

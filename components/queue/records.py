@@ -31,6 +31,7 @@ from .jobs import (
     Holder,
     Job,
     LostClaim,
+    Offered,
     Option,
     Ready,
     Runnable,
@@ -84,8 +85,8 @@ class Publication(msgspec.Struct, frozen=True):
 class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The value that the dispatcher writes for a job in any state. The types of `jobs.py` explain the fields.
 
-    `data` is the result of a done job. In another it is the body, or empty if that is stored apart. `worker`, `claim`
-    and `is_offer` are the job's latest holder.
+    `data` is the result of a done job. In another it is the body, or empty if that is stored apart. `worker` and
+    `claim` are the job's latest holder. `is_offer` marks a running job that is `Offered`.
     """
 
     state: State
@@ -134,7 +135,7 @@ def encode_state(job: Job) -> StoredState:
         priority=job.spec.priority,
         size=body.size,
         shared=body.shared,
-        is_offer=holder.is_offer,
+        is_offer=isinstance(job, Offered),
         is_unrepeatable=job.history.is_unrepeatable,
         expires=isinstance(job, Failed) and job.expires,
     )
@@ -161,7 +162,7 @@ def _build_job(stored: StoredState) -> Job:
         stored.number, stored.created, stored.attempts, stored.timeout, stored.omitted, stored.priority, stored.topic
     )
     body = Body(len(stored.data) or stored.size, stored.data, stored.shared)
-    holder = Holder(stored.worker, stored.claim, stored.is_offer)
+    holder = Holder(stored.worker, stored.claim)
     reporter = holder if stored.worker and stored.state != "running" else None
     history = History(stored.attempt, stored.error, reporter, stored.lost_claims, stored.is_unrepeatable)
     match stored.state:
@@ -169,6 +170,8 @@ def _build_job(stored: StoredState) -> Job:
             return Ready(spec, history, stored.since, body)
         case "delayed":
             return Delayed(spec, history, stored.since, body, stored.due)
+        case "running" if stored.is_offer:
+            return Offered(spec, history, stored.since, body, holder)
         case "running":
             return Running(spec, history, stored.since, body, holder)
         case "failed":
@@ -214,11 +217,3 @@ def apply_state(job: Job, value: object) -> Job:
         return job
     later = decode_state(value)
     return replace(later, body=job.body) if isinstance(later, Runnable) else later
-
-
-def apply_offer(job: Ready, offer: str) -> Job:
-    """Return a queue's oldest new job as running under an offer of 0.10.0, whose text is "SEQUENCE WORKER"."""
-    sequence, _, worker = offer.partition(" ")
-    if not worker or not sequence.isdecimal():
-        return job
-    return job.to_running(Holder(worker, int(sequence), is_offer=True), attempt=1)

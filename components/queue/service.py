@@ -15,6 +15,7 @@ from covey.components.interfaces.queue import (
     MAX_WAIT_SECONDS,
     SERVICE,
     Added,
+    Assignment,
     Changed,
     Count,
     Cutoff,
@@ -55,6 +56,7 @@ from .topics import ReservedNames, check_pattern, check_topic
 from .transactions import format_subscription_key
 
 UNUSED_POLL_SECONDS = 1.0
+POLL_RESULT: Any = bool | Assignment
 OWNER: Any = str | None
 
 
@@ -244,20 +246,27 @@ class QueueService:
     @covey.verb(covey.Role.LOOK, long_poll=True)
     async def wait_ready(
         self, request: covey.Request, *, queue: QueueName, wait: Seconds, worker: Identifier | None = None
-    ) -> bool:
-        """Wait up to `wait` seconds for a job to be available, and return whether one is."""
-        del worker  # Only the workers and nodes of 0.10.0 send it.
+    ) -> bool | Assignment:
+        """Wait up to `wait` seconds for a job to be available, and return whether one is, or else the job itself."""
         await self._require_grant(request, queue)
 
-        async def poll(dispatcher: Dispatcher) -> bool:
-            return await dispatcher.wait_for(queue, min(wait, MAX_WAIT_SECONDS))
+        async def poll(dispatcher: Dispatcher) -> bool | Assignment:
+            return await dispatcher.wait_for_job(queue, min(wait, MAX_WAIT_SECONDS), worker)
 
         gets_no_jobs = self.local_workers.is_draining and request.service != SERVICE
         if gets_no_jobs or not await self._router.is_in_use():  # Queues that were never used have no dispatcher.
             # Pause, or the caller would poll rapidly.
             await asyncio.sleep(min(wait, UNUSED_POLL_SECONDS))
             return False
-        return await self._router.route(request, "wait_ready", {"queue": queue, "wait": wait}, bool, poll)
+        arguments = {"queue": queue, "wait": wait, "worker": worker}
+        response: bool | Assignment = await self._router.route(request, "wait_ready", arguments, POLL_RESULT, poll)
+        is_local = request.service != SERVICE
+        if worker and is_local and isinstance(response, Assignment):
+            await self._require_grant(request, queue)  # It may have been withdrawn meanwhile.
+            self.local_workers.note_busy(queue, worker)
+            if self.local_workers.is_draining:  # The worker's exchange gives the job back.
+                return True
+        return response
 
     @covey.verb(covey.Role.LOOK, long_poll=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:

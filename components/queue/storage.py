@@ -12,6 +12,7 @@ The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY`
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from itertools import batched
@@ -105,6 +106,8 @@ class Storage:
 
     def __init__(self, bus: covey.Connection, max_operations: int) -> None:
         self.takeover_revision = 0
+        self.confirmed_at = -math.inf
+        """The time of the event loop until which this is known to have been the only writer."""
         self.applications = Applications()
         """The entries of `applications`, which `watch_jobs` keeps up to date."""
         self._bus = bus
@@ -122,12 +125,17 @@ class Storage:
         """Whether the cluster is held after a restore. Once that changes, `commit` and `watch_jobs` fail."""
         return self._revisions[HOLD_KEY] != 0
 
+    @property
+    def written_revision(self) -> int:
+        """The revision of this dispatcher's last write."""
+        return self._revisions[FENCE_KEY]
+
     async def take_over(self) -> None:
         """Become the only writer."""
         fence = await enable_queues(self._bus)
         self._revisions = await self._read_revisions() | {FENCE_KEY: fence.mod_revision}
         await self._transact([put(TAKEOVER_KEY, {})])
-        self.takeover_revision = self._revisions[FENCE_KEY]
+        self.takeover_revision = self.written_revision
 
     # --- reading ---
 
@@ -234,10 +242,12 @@ class Storage:
 
     async def commit(self, changes: Changes) -> None:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
+        started_at = asyncio.get_running_loop().time()
         if changes.is_empty and await self._read_revisions() != self._revisions:
             raise _superseded()
         for operations in split_transactions(changes, self._max_operations):
             await self._transact(operations)
+        self.confirmed_at = started_at
 
     async def _read_revisions(self) -> dict[str, int]:
         """Return the current revisions of the fence key and the hold key. A missing key has revision 0."""

@@ -44,6 +44,8 @@ class Lease:
     """The options that it sent with its last exchange."""
     prefetched: frozenset[str] = frozenset()
     """The ids of the jobs that had not begun at its last exchange."""
+    wants_offer: bool = False
+    """Whether its last exchange left it a free slot, in which it can start a job early."""
 
     @property
     def owner(self) -> str | None:
@@ -80,6 +82,10 @@ class Queue:
     """The size of the shared bodies that its jobs use."""
     last_start: float = 0.0
     """The uptime at which a job was last handed out."""
+    last_put: int = 0
+    """The revision of the last put that this dispatcher has seen add a ready job."""
+    last_commit: float = 0
+    """The revision of the last commit that has changed the queue. It is infinite while one is in progress."""
     completed_total: int = 0
     failed_total: int = 0
 
@@ -124,7 +130,7 @@ class JobTable:
         self.applications = applications or Applications()
         self.owners = Owners()
         self.paused = Notes("paused")
-        self.offers = Notes("offers")  # Only 0.10.0 adds these.
+        self.offers = Notes("offers")
         self.notes = (self.owners, self.paused, self.offers)
         self.usage = JobUsage()
         """The registry's count as last read, and what the dispatcher has added since."""
@@ -132,6 +138,8 @@ class JobTable:
         self.changed_bytes = 0
         """The size of all jobs that were ever changed, as a measure of the work that they have caused."""
         self.changes: dict[JobKey, Job | None] = {}
+        self.changed_queues: set[str] = set()
+        """The queues with a job or an offer that has yet to be stored."""
         self.released_bodies: set[str] = set()
         """The shared bodies that may have lost their last job."""
         self._body_users: Counter[str] = Counter()  # The number of jobs of each shared body.
@@ -151,6 +159,7 @@ class JobTable:
         notes = {(each.kind, name): text for each in self.notes for name, text in each.take_changes().items()}
         changes = Changes(self.changes, notes, self.subscriptions.take_changes(), unused)
         self.changes = {}
+        self.changed_queues = set()
         return changes
 
     def add_queue(self, name: str) -> Queue:
@@ -306,4 +315,5 @@ class JobTable:
         """Have the next commit store a job as it is now, or delete it if it is gone."""
         job = self.jobs.get(key)
         self.changes[key] = job
+        self.changed_queues.add(key[0])
         self.changed_bytes += job.count_bytes(key) if job else OVERHEAD_BYTES

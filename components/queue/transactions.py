@@ -87,7 +87,7 @@ def split_transactions(changes: Changes, max_operations: int) -> Iterator[list[O
 def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
     """Yield the steps that should share a transaction, in an order in which a commit may end after any.
 
-    A shared body is there for as long as its jobs, and an offer of 0.10.0 until the claim that it has covered.
+    A shared body is there for as long as its jobs, and an offer until the claim that it has covered.
     """
     runnable = (job for job in changes.jobs.values() if isinstance(job, Runnable))
     bodies = {job.body.shared: job.data for job in runnable if job.body.shared and job.data}

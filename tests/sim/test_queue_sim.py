@@ -10,7 +10,15 @@ import covey
 import msgspec
 import pytest
 from covey.components.client.queues.bodies import compress
-from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.queue import (
+    LEASE_SECONDS,
+    Assignment,
+    Exchanged,
+    JobDefaults,
+    JobError,
+    NewEvent,
+    Outcome,
+)
 from covey.components.queue import storage
 from covey.components.queue.dispatcher import Dispatcher
 from covey.components.queue.findings import check_queues
@@ -90,15 +98,29 @@ def test_each_job_runs_once_while_its_worker_lives(seed, monkeypatch):
     assert world.list_statuses() == [("done", 1)] * len(JOBS)
 
 
+class Sequence:
+    last = 0
+
+    def __next__(self):
+        self.last += 1
+        return self.last
+
+
 class PollingWorld(World):
-    """Workers wait with long polls, and some die during one. Jobs come singly or in bursts."""
+    """Workers wait with long polls, and some die during one. Jobs come singly or in bursts.
+
+    A job with one attempt must have a stored claim when it starts. The others may start under an offer.
+    """
+
+    EARLY = JobDefaults(starts_early=True)
 
     def __init__(self, seed, loss=0.1):
         super().__init__(seed, loss)
         self.open_polls = set()
+        self.early_starts = 0
 
     async def dispatch(self, node):
-        """Take over rarely enough for workers to become idle, and sometimes crash."""
+        """Take over rarely enough for offers to be made, and sometimes crash."""
         while True:
             with suppress(covey.CoveyError, TimeoutError):
                 self.dispatchers[node] = await self.take_over()
@@ -115,23 +137,31 @@ class PollingWorld(World):
             await self.work_until_killed(f"{name}{number}")
 
     async def work_until_killed(self, name):
-        sequence = count(1)
+        sequence = Sequence()
+        running = []
         outcomes = []
         while True:
-            response = await self.exchange("q", name, sequence, outcomes, 2, 0.02)
+            response = await self.exchange("q", name, sequence, outcomes, 2, 0.02, running=running, defaults=self.EARLY)
             assert not response.lost
-            jobs = response.jobs
+            jobs = [job for job in response.jobs if job not in running]
             assert all(self.read_job("q", job.id).holder.worker == name for job in jobs)
             self.runs.update(job.id for job in jobs)
-            outcomes = [Outcome(job.id, job.claim) for job in jobs]
+            outcomes = [Outcome(job.id, job.claim) for job in (*running, *jobs)]
+            running = []
             if outcomes:
                 await asyncio.sleep(self.random.choice([0, 0.3]))
                 continue
-            poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for("q", 1), delay=0.001))
+            poll = asyncio.create_task(self.send(lambda dispatcher: dispatcher.wait_for_job("q", 1, name), delay=0.001))
             self.open_polls.add(poll)
             if self.random.random() < self.loss / 2:
                 return await asyncio.sleep(1)
             await asyncio.wait([poll], timeout=self.random.uniform(0, 2))  # A renewal may overtake it.
+            job = poll.result() if poll.done() else None
+            if isinstance(job, Assignment) and job.claim == sequence.last + 1:
+                assert job.attempts > 1
+                self.runs[job.id] += 1
+                self.early_starts += 1
+                running = as_received(Exchanged([job], [])).jobs
 
     async def run(self):
         async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
@@ -151,6 +181,12 @@ def test_each_job_runs_once_although_workers_die_during_their_polls(seed):
     run_virtually(world.run())
     assert world.runs == Counter(JOBS)
     assert world.list_statuses() == [("done", 1)] * len(JOBS)
+
+
+def test_some_jobs_of_that_simulation_start_under_an_offer():
+    world = PollingWorld(0)
+    run_virtually(world.run())
+    assert world.early_starts
 
 
 class UrgentWorld(World):
@@ -183,6 +219,47 @@ class UrgentWorld(World):
 def test_priority_holds_for_every_put_that_has_returned(seed):
     started = run_virtually(UrgentWorld(seed, loss=0.02).run())
     assert started == [each for job_id in JOBS for each in (job_id, f"after {job_id}")]
+
+
+class IdleUrgentWorld(UrgentWorld):
+    """The queue is empty, and its worker has the offer. Each job puts one of priority 0 and then one of priority 9."""
+
+    def __init__(self, seed):
+        super().__init__(seed, loss=0)
+        self.started = []
+
+    async def handle(self, job):
+        self.started.append(job.id)
+        if job.id in JOBS:
+            for priority in (0, 9):
+                await asyncio.sleep(0.02)
+                self.add_job("q", f"{priority} after {job.id}", priority=priority)
+        return Outcome(job.id, job.claim)
+
+    async def work(self, dispatcher):
+        outcomes = []
+        for sequence in count(1):
+            report = {"queue": "q", "worker": "w", "sequence": sequence, "outcomes": outcomes, "take": 1}
+            jobs = (await dispatcher.exchange(report | {"defaults": PollingWorld.EARLY})).jobs
+            if not jobs and isinstance(job := await dispatcher.wait_for_job("q", 3, "w"), Assignment):
+                jobs = [job]
+            outcomes = [await self.handle(job) for job in jobs]
+
+    async def run(self):
+        dispatcher = await self.take_over()
+        tasks = [asyncio.create_task(each) for each in (dispatcher.run(), self.work(dispatcher))]
+        for job_id in JOBS:
+            self.add_job("q", job_id)
+            await asyncio.sleep(3)
+        for task in tasks:
+            task.cancel()
+
+
+@pytest.mark.parametrize("seed", random_seeds(4))
+def test_an_offer_does_not_overtake_a_put_that_has_returned(seed):
+    world = IdleUrgentWorld(seed)
+    run_virtually(world.run())
+    assert world.started == [each for job_id in JOBS for each in (job_id, f"9 after {job_id}", f"0 after {job_id}")]
 
 
 class HostileWorld(World):

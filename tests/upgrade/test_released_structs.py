@@ -18,7 +18,7 @@ MESSAGES = re.compile(
     | bus\.messages\.(Hello|Welcome|Subscribed?|Resolve|WorkerOptions)$
     | components\.(dcm|dcm\.enrolment|resources|alerts)\.messages\.
     | components\.groups\.messages\.(Heartbeat|Beat)$
-    | components\.(dcm\.network\.trial\.|interfaces\.queue\.(QueueStats|JobDefaults)$)
+    | components\.(dcm\.network\.trial\.|interfaces\.queue\.QueueStats$)
     | .*\.(peer_messages|peer_transport|worker_messages|relocation|controller_settings|dry_run|node_report)\.
     """,
     re.VERBOSE,
@@ -37,9 +37,6 @@ NEVER_NEEDED = {
 }
 """Optional fields of messages that the previous release sets only for nodes older than itself."""
 
-IGNORED = {"components.interfaces.queue.JobDefaults": {"starts_early"}}
-"""Optional fields of messages that ask for something which the receiver was always free to refuse."""
-
 UNSENT = re.compile(r".*queue\.records\.Submission$")
 """A message that no cluster sends once an upgraded node has raised the format of its queues."""
 
@@ -50,10 +47,10 @@ def read_structs(release: str) -> dict[str, list[str]]:
     recorded = {name: found for name, found in recorded.items() if not UNSENT.match(name)}
     if release != PREVIOUS:
         return {name: found for name, found in recorded.items() if not MESSAGES.match(name)}
-    assert all(map(MESSAGES.match, ALWAYS_SENT | NEVER_NEEDED | IGNORED)), "a stored struct must stay as it is"
+    assert all(map(MESSAGES.match, ALWAYS_SENT | NEVER_NEEDED)), "a stored struct must stay as it is"
     for name, fields in ALWAYS_SENT.items():
         recorded[name] += [f"!{field}" for field in fields]
-    for name, fields in (NEVER_NEEDED | IGNORED).items():
+    for name, fields in NEVER_NEEDED.items():
         recorded[name] = [feature for feature in recorded[name] if feature.split()[0] not in fields]
     return recorded
 

@@ -44,6 +44,7 @@ from covey.components.interfaces.queue import (
     call_queue,
 )
 from covey.errors import CoveyError, Denied, Refused, Timeout
+from msgspec.structs import replace
 
 from .calls import CALL_TIMEOUT_SECONDS, RETRY_SECONDS, repeat_in_outage, start_component_if_missing
 from .claims import STOP_SECONDS, Claims
@@ -101,7 +102,7 @@ class Worker:
         self._bus = bus
         self._queue = handler.queue
         self._handler = handler
-        self._defaults = defaults
+        self._defaults = replace(defaults, starts_early=True)
         self._on_stuck = on_stuck
         self._on_overdue = on_overdue
         self._loop = asyncio.get_running_loop()
@@ -111,6 +112,8 @@ class Worker:
         """When the last exchange that succeeded was sent."""
         self._last_usable_at = lease_clock()
         """When a slot was last seen to be free or to run a job."""
+        self._must_confirm = False
+        """Whether a poll has brought a job, and the dispatcher waits to hear whether it has started."""
         self._is_stuck = False
         self._is_lease_overdue = False
         self._backoff = RetryDelay(*BACKOFF_SECONDS)
@@ -268,7 +271,8 @@ class Worker:
         """Wait for something to report or to take, or else until the lease needs renewing."""
         linger_until = self._loop.time() + LINGER_SECONDS
         await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
-        if self._claims.list_outcomes():  # The other jobs may end in a moment, and can then share the exchange.
+        if self._claims.list_outcomes() and not self._must_confirm:
+            # The other jobs may end in a moment, and can then share the exchange.
             await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
 
     def _update_is_stuck(self) -> None:
@@ -306,8 +310,8 @@ class Worker:
         log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
 
     def _is_exchange_due(self) -> bool:
-        """Return whether an exchange is worthwhile now, to take a job, or to report a stage or an outcome."""
-        if self._claims.has_new_stage:  # The dispatcher has yet to learn of it.
+        """Return whether an exchange is worthwhile now, to take a job, or to report a start, a stage or an outcome."""
+        if self._must_confirm or self._claims.has_new_stage:  # The dispatcher has yet to learn of it.
             return True
         can_take = self._claims.may_get_more and self._free_slots() > 0
         return can_take or bool(self._claims.list_outcomes())
@@ -316,9 +320,19 @@ class Worker:
         """Once the queue seems empty, make one long poll for a ready job. If there is one, prompt an exchange."""
         await self._changed.until(lambda: not self._claims.may_get_more)
         methods = call_queue(self._bus, timeout=MAX_WAIT_SECONDS + CALL_TIMEOUT_SECONDS)
-        if await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS):
+        ready = await methods.wait_ready(queue=self._queue, wait=MAX_WAIT_SECONDS, worker=self._id)
+        if ready:
             self._claims.may_get_more = True
             self._changed.notify()
+        if isinstance(ready, Assignment):
+            self._start_early(ready)
+
+    def _start_early(self, assignment: Assignment) -> None:
+        """Start a job that a poll has brought, if that is possible. The next exchange says whether it was."""
+        self._must_confirm = True
+        is_given_back = assignment.claim != self._sequence + 1  # An exchange that omits the job was sent meanwhile.
+        if not is_given_back and self._free_slots() > 0:
+            self._start_if_claimed(assignment)
 
     def _start_if_claimed(self, assignment: Assignment) -> None:
         """Start a new job, unless the dispatcher may have revoked it since the exchange was sent.
@@ -352,6 +366,7 @@ class Worker:
     async def _call_exchange(self, outcomes: dict[Claim, Outcome], take: int, leaving: bool) -> Exchanged:
         """Send these outcomes, list all other claims as running, and ask for up to `take` jobs."""
         self._sequence += 1
+        self._must_confirm = False
         self._claims.has_new_stage = False
         sent_at = lease_clock()
         # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
@@ -368,7 +383,8 @@ class Worker:
         )
         response = await start_component_if_missing(self._bus, call)
         self._renewed_at = sent_at
-        return response
+        held = {(claim.id, claim.claim) for claim in running}  # The response repeats a job that has started early.
+        return Exchanged([job for job in response.jobs if (job.id, job.claim) not in held], response.lost)
 
     def _apply_response(self, response: Exchanged, reported: dict[Claim, Outcome], take: int) -> None:
         """Forget the `reported` outcomes, cancel the lost jobs, and start the new ones, of which `take` were wanted."""

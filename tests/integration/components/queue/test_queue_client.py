@@ -199,7 +199,8 @@ async def test_a_worker_whose_queue_has_a_new_owner_cancels_its_jobs(node, queue
     async with queue.work(hang, owner="old"), covey.connect(node.state) as other, AsyncExitStack() as stack:
         await started.wait()
         with failing(node.bus, "exchange"):
-            await other.queue(queue.name).reserve("new")
+            await asyncio.sleep(LEASE_SECONDS + 1)
+            assert await call_queue(other).disown(queue=queue.name) == "old"
             await stack.enter_async_context(other.queue(queue.name).work(lambda body: None, owner="new"))
         await asyncio.wait_for(cancelled.wait(), 10)
 
@@ -664,7 +665,17 @@ async def test_a_worker_without_its_grant_cancels_its_job_when_the_lease_ends(no
 
 
 @on_node
-async def test_an_idle_worker_starts_a_job_at_once(node, queue):
+async def test_an_idle_worker_starts_a_job_at_once(node, queue, monkeypatch):
+    real_call = node.bus.call
+    named = []
+
+    async def call(service, method, *arguments, **keywords):
+        if method == "wait_ready" and "worker" in f"{arguments}{keywords}":
+            named.append(method)
+        return await real_call(service, method, *arguments, **keywords)
+
+    monkeypatch.setattr(node.bus, "call", call)
     async with queue.work(Sleeper()):
         await asyncio.sleep(1)
         assert await (await queue.put(0)).result(timeout=0.5) == 1
+    assert named

@@ -11,10 +11,10 @@ import covey
 import msgspec
 import pytest
 from covey.components.client.queues.bodies import MAX_BODY_BYTES, compress
-from covey.components.interfaces.queue import LEASE_SECONDS, Claim, JobDefaults, JobError, NewEvent, Outcome
+from covey.components.interfaces.queue import LEASE_SECONDS, Claim, Exchanged, JobDefaults, JobError, NewEvent, Outcome
 from covey.components.interfaces.registry_keys import QUOTA_KEY
-from covey.components.queue import bodies, job_data, storage
-from covey.components.queue.dispatcher import WITHHELD_SECONDS
+from covey.components.queue import bodies, job_data, offers, storage
+from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
 from covey.components.queue.expiry import KEEP_SECONDS
 from covey.components.queue.job_keys import (
     BODIES_PREFIX,
@@ -34,6 +34,7 @@ from support.queues.simulated import SimulatedRegistry, as_received, encode, run
 
 COMMIT_SECONDS = 0.002
 MOMENT_SECONDS = 0.0001
+EARLY = JobDefaults(timeout=99, starts_early=True)
 
 
 class Site(SimulatedRegistry):
@@ -83,9 +84,9 @@ class Site(SimulatedRegistry):
         )
         return jobs
 
-    async def open_poll(self, worker):
-        assert not await self.exchange(worker)
-        poll = asyncio.create_task(self.dispatcher.wait_for("q", 20))
+    async def open_poll(self, worker, **options):
+        assert not await self.exchange(worker, **{"defaults": EARLY} | options)
+        poll = asyncio.create_task(self.dispatcher.wait_for_job("q", 20, worker))
         await asyncio.sleep(0.001)
         return poll
 
@@ -118,13 +119,116 @@ def site():
     """A placeholder. `on_site` makes the site, which needs a running loop."""
 
 
-# --- polls and claims ---
+# --- offers ---
+
+
+@on_site
+async def test_an_idle_workers_poll_brings_a_job_before_its_claim_is_stored(site):
+    chosen = await site.open_poll("a")
+    other = await site.open_poll("b")
+    await site.put("job", 7)
+    job = as_received(Exchanged([chosen.result()], [])).jobs[0]
+    assert (job.body, job.claim, job.timeout, site.status()) == (7, 2, 99, ("ready", 0))
+    confirming = asyncio.ensure_future(site.exchange("a", running=[job], defaults=EARLY))
+    assert (await site.time(confirming), confirming.result()) == (0, [job])
+    await asyncio.sleep(1)
+    assert not other.done()
+    assert site.status() == ("running", 1)
+
+
+@pytest.mark.parametrize("difference", [None, "old worker", "last attempt", "size", "age", "fence"])
+@on_site
+async def test_a_claim_is_stored_first_unless_the_offer_covers_it(site, monkeypatch, difference):
+    poll = await site.open_poll("a", **{"defaults": None} if difference == "old worker" else {})
+    await asyncio.sleep(CONFIRMED_SECONDS if difference == "fence" else 0)
+    site.add_job("q", "job", bytes(10**5 if difference == "size" else 1), attempts=1 + (difference != "last attempt"))
+    if difference == "age":
+        monkeypatch.setattr(offers, "MAX_AGE_SECONDS", 0)
+    assert (await poll is True) == bool(difference)
+    assert await site.time(site.exchange("a")) == pytest.approx(COMMIT_SECONDS)
+    assert site.status() == ("running", 1)
+
+
+@on_site
+async def test_a_job_that_needs_a_stored_claim_waits_only_briefly_for_a_dead_worker(site):
+    await site.open_poll("dead")
+    poll = await site.open_poll("alive")
+    await site.put("job", attempts=1)
+    assert await site.time(poll) == pytest.approx(HEAD_START_SECONDS - MOMENT_SECONDS)
+
+
+@pytest.mark.parametrize("has_job", [True, False])
+@on_site
+async def test_after_a_crash_the_worker_with_the_offer_says_whether_it_has_the_job(site, has_job):
+    poll = await site.open_poll("a")
+    await site.put("job")
+    await site.start()
+    assert not await site.exchange("b")
+    assert await site.dispatcher.wait_for_job("q", 20, "a") is True
+    await site.exchange("a", take=0, running=[poll.result()] if has_job else [])
+    await asyncio.sleep(1)
+    assert site.status() == (("running", 1) if has_job else ("ready", 0))
+
+
+@pytest.mark.parametrize("has_crashed", [True, False])
+@on_site
+async def test_a_dead_workers_open_poll_uses_no_attempt(site, has_crashed):
+    await site.open_poll("dead")
+    await site.put("job")
+    if has_crashed:
+        await site.start()
+    await asyncio.sleep(LEASE_SECONDS + 1)
+    assert site.status() == ("ready", 0)
+
+
+@on_site
+async def test_an_offer_does_not_cover_a_job_whose_only_attempt_is_the_workers_default(site):
+    poll = await site.open_poll("a", defaults=replace(EARLY, attempts=1))
+    await site.put("job")
+    assert await poll is True
+
+
+@on_site
+async def test_an_offer_does_not_cover_a_retried_job(site):
+    await site.put("job")
+    (job,) = await site.exchange("a", defaults=EARLY)
+    await site.exchange("a", outcomes=[Outcome(job.id, job.claim, error=JobError("test", ""))], defaults=EARLY)
+    assert await site.dispatcher.wait_for_job("q", 20, "a") is True
+
+
+@on_site
+async def test_an_invalid_body_under_an_offer_fails_its_job(site):
+    poll = await site.open_poll("a")
+    await site.put("job", compressed_body=b"\x09\0\0\0junk")
+    assert await poll is True
+    assert not await site.exchange("a", defaults=EARLY)
+    assert site.status() == ("failed", 1)
+
+
+@on_site
+async def test_no_job_starts_under_an_offer_during_the_hold(site):
+    await site.open_poll("a")
+    site.running.cancel()
+    site.write(storage.HOLD_KEY, {})
+    await site.start()
+    poll = await site.open_poll("a")
+    await site.put("job")
+    assert await poll is False
+
+
+@on_site
+async def test_the_former_owners_offer_covers_no_job(site):
+    poll = await site.open_poll("a", defaults=replace(EARLY, owner="shop"))
+    await site.dispatcher.execute(lambda machine: machine.forget())
+    await site.exchange("b", take=0, defaults=JobDefaults(owner="blog"))
+    await site.put("job")
+    assert await poll is True
 
 
 @on_site
 async def test_a_single_job_wakes_one_worker_whose_claim_is_stored_first(site):
-    first = await site.open_poll("a")
-    other = await site.open_poll("b")
+    first = await site.open_poll("a", defaults=None)
+    other = await site.open_poll("b", defaults=None)
     await site.put("job")
     assert first.result() is True
     assert await site.time(site.exchange("a")) == pytest.approx(COMMIT_SECONDS)
@@ -133,16 +237,8 @@ async def test_a_single_job_wakes_one_worker_whose_claim_is_stored_first(site):
     assert not other.done()
 
 
-@on_site
-async def test_a_job_waits_only_briefly_for_a_dead_workers_poll(site):
-    await site.open_poll("dead")
-    poll = await site.open_poll("alive")
-    await site.put("job")
-    assert await site.time(poll) == pytest.approx(HEAD_START_SECONDS - MOMENT_SECONDS)
-
-
 async def inherit_offer(site, **options):
-    """Start a dispatcher after one of 0.10.0, which has left an offer to the worker `old`, and two new jobs."""
+    """Start a dispatcher after one that has left an offer to the worker `old`, and two new jobs."""
     site.running.cancel()
     await site.dispatcher._storage.commit(Changes(notes={("offers", "q"): "3 old"}))
     site.sequences["old"] = 7
