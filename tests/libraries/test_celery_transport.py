@@ -24,7 +24,7 @@ from celery.signals import worker_ready
 from celery.worker import state
 from celery.worker.consumer import Mingle
 from covey.components.client.queues import worker as queue_worker
-from covey.plugins.builtin.celery import inbox, outages, transport
+from covey.plugins.builtin.celery import inbox, ledgers, outages, transport
 from covey.plugins.builtin.celery.connection import call_when_online, connect
 from covey.plugins.builtin.celery.namespace import to_covey_name
 from covey.testing import running_cluster
@@ -380,7 +380,7 @@ def test_a_node_that_is_down_is_an_operational_error_and_its_restart_repeats_not
 def age_leases(monkeypatch):
     """Calling it makes a lease's time pass for the workers of this process."""
     monkeypatch.setattr(queue_worker, "LEASE_CHECK_SECONDS", 0.02)
-    monkeypatch.setattr(transport, "FRESH_SECONDS", 0)
+    monkeypatch.setattr(ledgers, "FRESH_SECONDS", 0)
 
     def age():
         monkeypatch.setattr(queue_worker, "lease_clock", lambda: covey.lease_clock() + queue_worker.LEASE_SECONDS)
@@ -418,14 +418,14 @@ def test_a_long_outage_drops_the_prefetched_tasks_and_keeps_the_acknowledgements
 def test_an_overdue_lease_does_not_return_a_task_needlessly(
     open_connection, bus, name, age_leases, monkeypatch, reason
 ):
-    monkeypatch.setattr(transport.CeleryTransport, "can_drop_prefetched", True)
+    monkeypatch.setattr(ledgers.ledgers, "can_drop_prefetched", True)
     send(open_connection(), name, 1)
     receiver = Receiver(open_connection(), name)
     message = receiver.get()
     if reason == "it runs":
         monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=message)])
     elif reason == "it is newer than the outage":
-        monkeypatch.setattr(transport, "FRESH_SECONDS", TIMEOUT_SECONDS)
+        monkeypatch.setattr(ledgers, "FRESH_SECONDS", TIMEOUT_SECONDS)
     else:
         worker_ready.send(sender=Mock(pool=thread.TaskPool(1)))
     age_leases()
@@ -443,8 +443,8 @@ def test_reconnecting_returns_a_running_task_only_if_celery_cancels_it(
     receiver = Receiver(open_connection(), name)
     running, _ = receiver.get(), receiver.get()
     monkeypatch.setattr(state, "active_requests", [SimpleNamespace(message=running)])
-    monkeypatch.setattr(transport, "VERSION", (5, 5) if cancels == "forgets" else (5, 6))
-    monkeypatch.setattr(transport.CeleryTransport, "can_drop_prefetched", True)
+    monkeypatch.setattr(ledgers, "VERSION", (5, 5) if cancels == "forgets" else (5, 6))
+    monkeypatch.setattr(ledgers.ledgers, "can_drop_prefetched", True)
     monkeypatch.setitem(current_app.conf, "worker_cancel_long_running_tasks_on_connection_loss", cancels is True)
     receiver.connection.collect()
     running.ack()
@@ -456,7 +456,7 @@ def test_an_acknowledged_task_that_ends_without_a_callback_ends_its_job(open_con
     send(open_connection(), name, 1)
     receiver = Receiver(open_connection(), name)
     message = receiver.get()
-    request = message.channel.unacknowledged[message.delivery_tag].request = SimpleNamespace(message=message)
+    request = message.channel.ledger.unacknowledged[message.delivery_tag].request = SimpleNamespace(message=message)
     monkeypatch.setattr(state, "active_requests", [request])
     message.ack()
     with pytest.raises(TimeoutError):

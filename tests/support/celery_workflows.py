@@ -9,7 +9,7 @@ from pathlib import Path
 from celery import Celery
 from celery.signals import worker_init
 from covey.components.client.queues import worker
-from covey.plugins.builtin.celery import backend, outages, transport
+from covey.plugins.builtin.celery import backend, ledgers, outages, transport
 
 
 def make_app(url):
@@ -34,10 +34,10 @@ def make_app(url):
 @worker_init.connect
 def shorten_timers(**_):
     backend.OUTAGE_SECONDS = outages.STOP_SECONDS = transport.CLOSE_SECONDS = 0.5
-    worker.RENEW_SECONDS = transport.FRESH_SECONDS = 1.0
+    worker.RENEW_SECONDS = ledgers.FRESH_SECONDS = 1.0
     worker.LEASE_SECONDS = 4.5
     worker.LEASE_CHECK_SECONDS = 0.25
-    transport.OVERDUE_SECONDS = 0.5
+    ledgers.OVERDUE_SECONDS = 0.5
 
 
 app = make_app("covey://")

@@ -21,9 +21,9 @@ from kombu.exceptions import EncodeError, OperationalError
 
 from .chords import ChordCounter
 from .job_ids import sending_once
+from .ledgers import ledgers
 from .outages import grace, repeat, wait_in_task
 from .store import get_store, guard
-from .transport import return_interrupted_job
 from .waiting import following, split_keys
 
 log = logging.getLogger(__name__)
@@ -311,7 +311,7 @@ def _is_ready(value: dict[str, str]) -> bool:
 
 def _run_again_if_interrupted(task_id: str, properties: dict[str, Any], *, is_outage: bool) -> None:
     """Raise Reject if the task's job returns to the queue. That keeps Celery from calling the task's hooks."""
-    if return_interrupted_job(properties, is_outage=is_outage):
+    if ledgers.return_interrupted_job(properties, is_outage=is_outage):
         raise Reject(f"the task {task_id} has met an outage, and runs again", requeue=True)
 
 

@@ -10,12 +10,29 @@ from billiard.einfo import ExceptionInfo
 from celery import current_app, states
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore, Reject, Retry, Terminated, WorkerLostError
+from celery.signals import task_received, worker_ready
 from celery.worker import state
 from celery.worker.request import Request
 
 from .deliveries import Delivery
+from .ledgers import ledgers
 
 log = logging.getLogger(__name__)
+
+
+@worker_ready.connect  # type: ignore[untyped-decorator]
+def _note_pool(sender: Any, **_: Any) -> None:
+    """The other pools keep their tasks after a connection error. `follow` stops each of them at its start instead."""
+    ledgers.can_drop_prefetched = "prefork" in sender.pool.info["implementation"]
+
+
+@task_received.connect  # type: ignore[untyped-decorator]
+def _follow_task(sender: Any, request: Any, **_: Any) -> None:
+    tag = request.message.delivery_tag
+    if ledger := ledgers.by_tag.get(tag):
+        delivery = ledger.unacknowledged[tag]
+        if delivery.outcome:
+            follow(request, delivery, type(sender.pool).__module__, partial(ledger.give_back_if_overdue, tag))
 
 
 def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue: Callable[[], bool]) -> None:

@@ -14,9 +14,8 @@ from typing import Any
 
 import covey
 from amqp.protocol import queue_declare_ok_t
-from celery import VERSION, current_app, current_task
+from celery import current_task
 from celery.exceptions import CeleryWarning
-from celery.signals import task_received, worker_ready
 from celery.worker import state
 from covey.components.interfaces.queue import PREFIX as QUEUES_PREFIX
 from covey.components.interfaces.queue import SERVICE
@@ -27,11 +26,12 @@ from kombu.utils.uuid import uuid
 from .connection import call_when_online, connect
 from .deliveries import Delivery
 from .inbox import Inbox
+from .ledgers import Ledger, ledgers
 from .messages import pack_message
 from .namespace import parse_url
 from .outages import grace, is_stopping, wait_in_task
 from .replies import is_reply, is_reply_queue, is_transient, to_reply_exchange
-from .requests import follow, record_loss
+from .requests import record_loss
 from .revocations import recall_revocation
 from .routing import Binding, Bindings
 from .sending import put_message
@@ -47,15 +47,6 @@ DEFAULT_TIMEOUT_SECONDS = 4.0
 CLOSE_SECONDS = 10.0
 """How long closing a channel waits in an outage for the last acknowledgements to be stored."""
 
-FRESH_SECONDS = 5.0
-"""A task that is this new came with a renewal of its lease. A report of an overdue lease cannot concern it."""
-
-OVERDUE_SECONDS = 2.0
-"""How long a report of an overdue lease holds. It is repeated each second."""
-
-RETURNED = "covey_returned"
-"""The property of a message whose job `return_interrupted_job` has returned."""
-
 MAX_PRIORITY = 9
 STORAGE_ARGUMENTS = {"x-queue-type", "x-queue-mode", "x-queue-version", "x-ha-policy", "x-quorum-initial-group-size"}
 """The arguments of a queue that do not change what is delivered."""
@@ -66,24 +57,8 @@ RETRY_OPTIONS = {
 }  # fmt: skip
 """The transport options that kombu itself applies."""
 
-_channels_by_tag: dict[str, Channel] = {}
-"""The channel of each unacknowledged delivery, even if it is closed."""
-
 _reply_inboxes: dict[tuple[int, str], Inbox] = {}
 """By process and queue. A caller declares its queue of replies on one connection, and reads it on others."""
-
-
-def return_interrupted_job(properties: dict[str, Any], *, is_outage: bool) -> bool:
-    """Return a message's unacknowledged job to the queue if there is an outage, or was one since its delivery.
-
-    The result says whether this call or an earlier one has returned it.
-    """
-    tag = properties.get("delivery_tag", "")
-    channel = _channels_by_tag.get(tag)
-    if channel and (is_outage or channel.closed or channel.was_overdue(tag)):
-        channel.basic_reject(tag, requeue=True)  # A task that keeps blocking its worker must count as failing.
-        properties[RETURNED] = True
-    return RETURNED in properties
 
 
 def _warn_of_unsupported(settings: Iterable[str]) -> None:
@@ -135,15 +110,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def __init__(self, connection: CeleryTransport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self.unacknowledged: dict[str, Delivery] = {}  # By tag.
-        self._acknowledged: weakref.WeakSet[Delivery] = weakref.WeakSet()
+        self.ledger = Ledger(ledgers, self._on_settled)
         self._transport = connection
         self._bus = connect(connection.client.hostname)
         self._names, _ = parse_url(connection.client.hostname)
         self._stored_bindings = Bindings(self._bus, self._names, connection.timeout)
         self._inboxes: dict[str, Inbox] = {}
-        self._is_overdue = False
-        self._overdue_at = -math.inf
 
     # --- declaring ---
 
@@ -298,9 +270,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if no_ack:
             delivery.acknowledge()
         else:
-            delivery.accepted_at = covey.lease_clock()
-            _channels_by_tag[tag] = self
-            self.unacknowledged[tag] = delivery
+            self.ledger.add(tag, delivery)
             self.qos.append(message, tag)
         return message
 
@@ -310,97 +280,37 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             consumer.inbox.stop()
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        if delivery := self._settle(delivery_tag):
-            delivery.acknowledge()
-            self._acknowledged.add(delivery)
+        self.ledger.acknowledge(delivery_tag)
 
-    def basic_reject(self, delivery_tag: str, requeue: bool = False, *, is_to_blame: bool = True) -> None:
-        delivery = self._settle(delivery_tag)
-        if delivery is None:
-            return
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         if requeue:
-            delivery.give_back(is_to_blame=is_to_blame)
-            return
-        if delivery.failure is None:
-            delivery.fail("the worker has rejected the message, as it does if the task is not registered there")
-        delivery.end(delivery.failure)
-
-    def _settle(self, delivery_tag: str) -> Delivery | None:
-        """Stop counting a delivery as unacknowledged, and return it unless that has happened before."""
-        delivery = self.unacknowledged.pop(delivery_tag, None)
-        if delivery:
-            del _channels_by_tag[delivery_tag]
-            self.qos.ack(delivery_tag)
-            self._transport.bell.ring()  # There is room for another message.
-        return delivery
+            self.ledger.give_back(delivery_tag, is_to_blame=True)
+        else:
+            self.ledger.reject(delivery_tag)
 
     def basic_recover(self, requeue: bool = False) -> None:
-        for tag in list(self.unacknowledged):
-            self.basic_reject(tag, requeue=True, is_to_blame=False)
+        for tag in list(self.ledger.unacknowledged):
+            self.ledger.give_back(tag)
 
     def close(self) -> None:
         """Return the jobs to the queue, except those whose tasks keep running. Celery acknowledges these later."""
         for tag, consumer in list(self._transport.consumers.items()):
             if consumer.channel is self:
                 self.basic_cancel(tag)
-        if self._inboxes or self.unacknowledged:
-            # If Celery fails to store a task's failure, it reconnects without acknowledging. So check earlier channels.
-            for channel in set(_channels_by_tag.copy().values()):
-                if channel is self or channel.closed:
-                    channel.return_idle_jobs()
-        running = [delivery for delivery in self._acknowledged if delivery.is_running]
-        while running and is_stopping():  # Their tasks end with this process, which the next worker records.
-            running.pop().give_back()
-        while running and self._forgets_tasks:
-            running.pop().end(None)
-        deadline = time.monotonic() + (0 if self.unacknowledged or running else CLOSE_SECONDS)
+        self.ledger.close()
+        if self._inboxes or self.ledger.unacknowledged:
+            ledgers.return_idle_jobs()
+        deadline = time.monotonic() + (0 if self.ledger.has_open_jobs else CLOSE_SECONDS)
         while self._inboxes:
             self._inboxes.popitem()[1].close(max(deadline - time.monotonic(), 0))
         super().close()
 
-    @property
-    def _forgets_tasks(self) -> bool:
-        """Whether Celery will not report the end of the running tasks once it has reconnected."""
-        return bool(VERSION < (5, 6) and self._transport.can_drop_prefetched)
-
-    def return_idle_jobs(self) -> None:
-        """Return the jobs that no task will acknowledge."""
-        are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss
-        for tag in list(self.unacknowledged) if are_tasks_ending or self._forgets_tasks else self._find_idle():
-            self.basic_reject(tag, requeue=True, is_to_blame=False)
-
-    def check_leases(self) -> None:
-        """Raise ConnectionLost if another worker may get a prefetched task. Celery then drops them, and reconnects.
-
-        A task that is just starting then runs twice, so it must not happen without need.
-        """
-        if self._is_overdue and self._transport.can_drop_prefetched:
-            self._is_overdue = False
-            if any(covey.lease_clock() - idle.accepted_at >= FRESH_SECONDS for idle in self._find_idle().values()):
-                raise covey.ConnectionLost("the lease was not renewed in time, so the prefetched tasks are dropped")
-
-    def give_back_if_overdue(self, tag: str) -> bool:
-        """Return a prefetched task's job if another worker may have it, and return whether that is so."""
-        delivery = self.unacknowledged.get(tag)
-        is_overdue = covey.lease_clock() - self._overdue_at < OVERDUE_SECONDS and self.was_overdue(tag)
-        if delivery is None or delivery.is_lost or is_overdue:
-            self.basic_reject(tag, requeue=True, is_to_blame=False)
-            return True
-        return False
-
-    def was_overdue(self, tag: str) -> bool:
-        """Return whether the lease of an unacknowledged job has been overdue since its delivery."""
-        delivery = self.unacknowledged.get(tag)
-        return delivery is not None and self._overdue_at - delivery.accepted_at >= FRESH_SECONDS
-
-    def _find_idle(self) -> dict[str, Delivery]:
-        """Return the deliveries whose tasks are not running, by tag."""
-        running = {request.message.delivery_tag for request in tuple(state.active_requests)}
-        return {tag: delivery for tag, delivery in self.unacknowledged.copy().items() if tag not in running}
+    def _on_settled(self, delivery_tag: str) -> None:
+        self.qos.ack(delivery_tag)
+        self._transport.bell.ring()  # There is room for another message.
 
     def _on_overdue(self) -> None:
-        self._is_overdue = True
-        self._overdue_at = covey.lease_clock()
+        self.ledger.note_overdue()
         self._transport.bell.ring()
 
     def _open_inbox(self, queue: str) -> Inbox:
@@ -460,8 +370,6 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         covey.ConnectionLost, covey.NoDaemon, covey.NoQuorum, covey.NoService, covey.NotOnline, covey.Overloaded,
         covey.QueueFull, covey.ReadOnly, covey.ServiceDied, covey.Timeout, covey.Unreachable, covey.WrongCluster,
     )  # fmt: skip
-    can_drop_prefetched = True
-    """Whether this process's worker, if any, forgets its prefetched tasks after a connection error."""
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -522,7 +430,7 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         """Deliver one message, and return whether there was one. The consumers take turns."""
         self.bell.clear()
         for channel in self.channels:
-            channel.check_leases()
+            channel.ledger.check_leases()
         for tag, consumer in list(self.consumers.items()):
             if consumer.poll() and (delivery := consumer.inbox.take()):
                 if self.consumers.pop(tag, None):  # A signal handler may have cancelled it.
@@ -530,18 +438,3 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
                 consumer.deliver(delivery)
                 return True
         return False
-
-
-@task_received.connect  # type: ignore[untyped-decorator]
-def _follow_task(sender: Any, request: Any, **_: Any) -> None:
-    tag = request.message.delivery_tag
-    if channel := _channels_by_tag.get(tag):
-        delivery = channel.unacknowledged[tag]
-        if delivery.outcome:
-            follow(request, delivery, type(sender.pool).__module__, partial(channel.give_back_if_overdue, tag))
-
-
-@worker_ready.connect  # type: ignore[untyped-decorator]
-def _note_pool(sender: Any, **_: Any) -> None:
-    """The other pools keep their tasks after a connection error. `follow` stops each of them at its start instead."""
-    CeleryTransport.can_drop_prefetched = "prefork" in sender.pool.info["implementation"]
