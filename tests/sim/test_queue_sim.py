@@ -221,12 +221,18 @@ def test_priority_holds_for_every_put_that_has_returned(seed):
     assert started == [each for job_id in JOBS for each in (job_id, f"after {job_id}")]
 
 
-class IdleUrgentWorld(UrgentWorld):
+class IdleUrgentWorld(World):
     """The queue is empty, and its worker has the offer. Each job puts one of priority 0 and then one of priority 9."""
 
     def __init__(self, seed):
         super().__init__(seed, loss=0)
         self.started = []
+
+    async def _watch(self, prefix, from_revision, wait):
+        """A response is sometimes slow, so that it lacks a put that has returned since."""
+        changes = await super()._watch(prefix, from_revision, wait)
+        await asyncio.sleep(self.random.choice([0, 0.3]))
+        return changes
 
     async def handle(self, job):
         self.started.append(job.id)
