@@ -150,8 +150,8 @@ class Copy:
         workers_bus = own_bus = bus
         if routes:
             workers_bus, own_bus = await self._connect_for_queues(state, bus.binding.option)
-        for name in sorted(routes):  # In this order, one of two apps that start at once gets all its queues.
-            await self._when_node_allows(partial(own_bus.queue(name).reserve, self.name))
+            first, *others = sorted(routes)  # A node of 0.10.0 takes them one by one, so apps must agree on the order.
+            await self._when_node_allows(partial(own_bus.queue(first).reserve, self.name, others=others))
         for plan in self.handlers.queues.values():
             for topic in plan.topics:  # A worker renews the subscriptions of its own connection.
                 await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))

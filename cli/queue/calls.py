@@ -20,7 +20,7 @@ from covey.cli.core.output import print_note
 from covey.cli.core.session import OUTAGES, Session, open_session
 from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.client.queues.events import EventProducer
-from covey.components.client.queues.producer import with_body
+from covey.components.client.queues.producer import check_options, with_body
 from covey.components.interfaces.queue import (
     MAX_JOBS_PER_CALL,
     SERVICE,
@@ -209,6 +209,7 @@ async def add_job(session: Session, queue: str, given_id: str | None, body: Any,
 
     If it stays unknown whether the job was added, the error's hint gives the id with which a repetition is safe.
     """
+    check_options(options)
     job_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the job may have been added; it is safe to repeat this with --id {shlex.quote(job_id)}"
     may_be_added = False  # Whether a call that failed may have added the job nevertheless.

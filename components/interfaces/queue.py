@@ -86,7 +86,7 @@ class JobDefaults(msgspec.Struct, frozen=True):
     """A worker's options for the jobs whose producer has omitted them. None leaves a job's option as it is.
 
     `owner` names the worker's program. A worker that `takes_encoded_body` decodes and validates each body itself.
-    `wait_ready` explains `starts_early`.
+    `wait_ready` explains `starts_early`, and `exchange` explains `other_queues`.
     """
 
     attempts: Attempts | None = None
@@ -94,6 +94,11 @@ class JobDefaults(msgspec.Struct, frozen=True):
     owner: Maybe[Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]] = msgspec.UNSET
     starts_early: bool = False
     takes_encoded_body: bool = False
+    other_queues: Maybe[Annotated[list[QueueName], Meta(max_length=MAX_JOBS_PER_CALL)]] = msgspec.UNSET
+
+    def list_owned_queues(self, queue: str) -> list[str]:
+        """Return the queues that an exchange for `queue` gives to the `owner`. Without an owner, there are none."""
+        return [queue, *(self.other_queues or ())] if self.owner else []
 
 
 NewJobs = Annotated[list[NewJob], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -396,7 +401,8 @@ class QueueMethods(Protocol):
 
         With `defaults.owner`, this raises Refused if the queue has another owner, and has jobs or subscriptions. Only
         `disown` ends that. An empty queue is refused until its owner's last worker leaves or falls silent. The details
-        are then that `owner`, and an `expiry` that changes while it is alive.
+        are then that `owner`, and an `expiry` that changes while it is alive. The owner also gets the queues in
+        `defaults.other_queues`. If one of them is refused, it gets none.
         """
 
     async def wait_ready(self, *, queue: str, wait: float, worker: str | None = ...) -> bool | Assignment:

@@ -119,15 +119,17 @@ class Dispatcher:
     async def exchange(self, report: dict[str, Any]) -> Exchanged:
         """Apply `QueueMachine.exchange` with these arguments, and add the jobs' bodies. Raises its errors."""
         name = report["queue"]
-        await self._loader.wait_for(name)
+        defaults: Any = report.get("defaults")
+        owned_queues = defaults.list_owned_queues(name) if defaults else []
+        for queue in {name, *owned_queues}:
+            await self._loader.wait_for(queue)
         # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
         has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
         take = 0 if has_emptied_queue else report["take"]
-        owner = report["defaults"].owner if report.get("defaults") else None
 
         async def prepare() -> None:
             # A put that has returned may have added a job of a higher priority, or one that keeps the queue's owner.
-            wants_foreign_queue = owner and self._table.owners.is_foreign(name, owner)
+            wants_foreign_queue = any(self._table.owners.is_foreign(queue, defaults.owner) for queue in owned_queues)
             if take or wants_foreign_queue:
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])

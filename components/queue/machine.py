@@ -184,20 +184,28 @@ class QueueMachine:
         `interfaces/queue.py` describes the protocol. The caller adds the bodies of the new jobs.
         """
         owner = defaults.owner if defaults else None
+        owned_queues = defaults.list_owned_queues(queue) if defaults else []
         is_stopping = leaving and sequence > 1  # A worker that leaves in its first exchange only reserves the queue.
-        if owner and not is_stopping and self.table.owners.is_foreign(queue, owner):
-            self.table.owners.check_takeover(queue, owner, self.table.uptime, has_contents=self._has_contents(queue))
+        if owner and not is_stopping:
+            self._check_takeovers(owned_queues, owner)
         lease = self._renew_lease(queue, worker, sequence)
         lease.has_left = leaving
         if owner and is_stopping:
             self._note_stop_of_last_worker(queue, owner)
         elif owner:
-            self.table.owners.renew(queue, owner, self.table.uptime)
+            for name in owned_queues:
+                self.table.owners.renew(name, owner, self.table.uptime)
         lease.defaults = defaults
         lost = self._apply_report(queue, worker, running, outcomes)
         if leaving or not self.can_hand_out(queue):
             return Exchanged([], lost)
         return Exchanged(hand_out(self.table, queue, Holder(worker, sequence), take, defaults), lost)
+
+    def _check_takeovers(self, queues: Sequence[str], owner: str) -> None:
+        """Raise Refused unless `owner` has or may take each of these queues."""
+        for name in queues:
+            if self.table.owners.is_foreign(name, owner):
+                self.table.owners.check_takeover(name, owner, self.table.uptime, has_contents=self._has_contents(name))
 
     def _apply_report(
         self, queue: str, worker: str, running: Sequence[Claim], outcomes: Sequence[Outcome]

@@ -220,7 +220,8 @@ class QueueService:
         defaults: JobDefaults | None = None,
     ) -> Exchanged:
         """Renew a worker's lease, record its outcomes, and assign it at most `take` jobs."""
-        await self._require_grant(request, queue)
+        owned_queues = defaults.list_owned_queues(queue) if defaults else []
+        await self._require_grant(request, queue, *owned_queues)
         await self._router.enable()  # The first worker or job turns queues on for the cluster.
         is_local = request.service != SERVICE
         if is_local:
@@ -425,11 +426,12 @@ class QueueService:
             return None
         return await covey.fetch_grant(self._bus, request)
 
-    async def _require_grant(self, request: covey.Request, queue: str) -> None:
-        """Raise Denied unless the caller's role or its grant in `applications` allows it to use the queue."""
+    async def _require_grant(self, request: covey.Request, *queues: str) -> None:
+        """Raise Denied unless the caller's role or its grant in `applications` allows it to use these queues."""
         grant = await self._fetch_grant(request)
         if grant is not None:
-            grant.require("queues", queue)
+            for queue in queues:
+                grant.require("queues", queue)
 
     async def _require_read_grant(self, request: covey.Request, queue: str) -> None:
         """Like `_require_grant`, for a request that changes nothing. It also admits a read-only connection."""

@@ -4,7 +4,7 @@ import asyncio
 import math
 import os
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -54,7 +54,7 @@ from covey.errors import (
 from .calls import CALL_TIMEOUT_SECONDS, call_if_queues_are_used, repeat_in_outage
 from .handler import JobHandler
 from .ownership import reserve_queue
-from .producer import PUT_SECONDS, Producer, with_body
+from .producer import PUT_SECONDS, Producer, check_options, with_body
 from .subscriptions import Subscriptions
 from .waiting import SharedPolls
 from .worker import Worker
@@ -224,6 +224,7 @@ class Queue:
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if priority:
             options["priority"] = priority
+        check_options({"delay": delay, **options} if delay else options)
         job = self.job(os.urandom(12).hex() if id is None else _check_id(id))
 
         async def add(headers: dict[str, str], encoded_body: msgspec.Raw, seconds: float) -> None:
@@ -323,14 +324,16 @@ class Queue:
         """End the subscription to exactly this topic or pattern, if there is one. The queue keeps its jobs."""
         await Subscriptions(self._bus, self.name).remove(topic)
 
-    async def reserve(self, owner: str) -> None:
+    async def reserve(self, owner: str, *, others: Sequence[str] = ()) -> None:
         """Make `owner` the queue's owner, as `work` does. It counts as running for 15 s.
+
+        `others` names further queues that it needs. It gets all of them, or none.
 
         Raises Refused if the queue has another owner and any jobs or subscriptions, until `covey queue disown`. For an
         empty queue, raises Refused within a few seconds if its owner runs, and waits up to 15 s for a killed one.
         Also raises Denied, or the error of an outage of 10 s.
         """
-        await reserve_queue(self._bus, self.name, self._read_defaults({"owner": owner}))
+        await reserve_queue(self._bus, self.name, self._read_defaults({"owner": owner, "other_queues": others}))
 
     def _read_defaults(self, options: dict[str, Any]) -> JobDefaults:
         try:
@@ -360,7 +363,6 @@ class Queue:
         `attempts` and `timeout` apply to the jobs whose `put` has not set them. `on_stuck` is called on the event loop
         once cancelled handlers that do not end have held all slots for 10 s. `on_overdue` is called there each second
         while the worker's lease is about to end or may have ended, so that other workers may get its jobs.
-
 
         `owner` names the program, as an app does. Workers of other owners are then refused, as `reserve` describes.
 
@@ -399,7 +401,7 @@ def _read_delay(delay: DurationLike | datetime) -> float:
         hint = "pass an aware datetime, as from datetime.now(UTC)"
         raise not_run(UsageError(f"the `delay` {delay} has no time zone", hint))
     seconds = (delay - datetime.now(UTC)).total_seconds() if isinstance(delay, datetime) else to_seconds(delay)
-    if not isinstance(seconds, int | float):  # The node refuses it.
+    if not isinstance(seconds, int | float):  # `check_options` refuses it.
         return seconds
     if seconds > MAX_SECONDS:
         raise not_run(BadArguments(f"the `delay` {delay} is more than {MAX_SECONDS / 86400:g} days ahead"))

@@ -144,7 +144,11 @@ class Claims:
     def interrupt(self, claim: Claim) -> None:
         """Give a claim back because the worker cannot go on. A job that has begun its only attempt fails instead."""
         state = self.states.get(claim)
-        if isinstance(state, Attempt) and state.job.attempts == 1:
+        if not isinstance(state, Attempt):
+            self.give_back(claim)
+        elif state.task.done() and not state.task.cancelled():
+            return  # The handler has just ended, and `_on_handler_ended` is about to keep its outcome.
+        elif state.has_begun and state.job.attempts == 1:
             state.cancel()
             self._keep_failure(claim, state, WorkerLost("the worker stopped during the job's only attempt"))
         else:

@@ -100,6 +100,8 @@ class Attempt:
         self.job = job
         self.stage: Stage = "running"
         self.reported_stage: Stage = "running"
+        self.has_begun = False
+        """Whether the task has come as far as calling the handler."""
         self.is_overdue = False
         """Whether its timeout has passed during a stall of this process, which gives it a little more time."""
         self.timeout_error: Timeout | None = None
@@ -142,6 +144,7 @@ class Attempt:
             return await asyncio.create_task(self._run(job, assignment), context=self.context)
 
     async def _run(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
+        self.has_begun = True
         current_headers.set(dict(job.headers))
         progress.current.set(self._control)
         task = asyncio.current_task()

@@ -15,7 +15,14 @@ POLL_SECONDS = 0.5
 
 
 async def reserve_queue(bus: Client, queue: str, defaults: JobDefaults) -> None:
-    """Claim a queue for `defaults.owner`, as a worker that leaves at once. Raises Refused if it has another owner."""
+    """Claim a queue and `defaults.other_queues` for `defaults.owner`. Raises Refused if one has another owner."""
+    await _work_and_leave(bus, queue, defaults)
+    for other in defaults.other_queues or ():  # A node of 0.10.0 ignores `other_queues`.
+        await _work_and_leave(bus, other, JobDefaults(owner=defaults.owner))
+
+
+async def _work_and_leave(bus: Client, queue: str, defaults: JobDefaults) -> None:
+    """Make the one exchange of a worker that leaves at once."""
     methods = call_queue(bus, timeout=CALL_TIMEOUT_SECONDS)
 
     async def exchange() -> None:
@@ -30,14 +37,14 @@ async def repeat_until_owner_is_silent[T](call: Callable[[], Awaitable[T]]) -> T
 
     An owner that was killed counts as running for the time of a lease. Only a renewal tells a live one from that.
     """
-    first_expiry = None
+    first_expiries: dict[str, float] = {}  # The keys are the refusals' messages, which name the queue and its owner.
     while True:
         try:
             return await call()
         except Refused as error:
             if "owner" not in error.details:
                 raise
-            first_expiry = first_expiry or error.details["expiry"]
+            first_expiry = first_expiries.setdefault(error.message, error.details["expiry"])
             if error.details["expiry"] != first_expiry:
                 raise
         await asyncio.sleep(POLL_SECONDS)

@@ -12,6 +12,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import msgspec
+from covey.bus.codec import encode_item
 from covey.bus.lease_clock import lease_clock
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.client import Client, encode_body
@@ -26,13 +27,17 @@ from covey.components.interfaces.queue import (
     MAX_VALUE_BYTES,
     NO_BODY,
     SERVICE,
+    Attempts,
     NewEvent,
     NewJob,
+    Priority,
+    Seconds,
+    TimeoutSeconds,
     call_queue,
 )
 from covey.components.interfaces.registry import call_registry
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.errors import CoveyError, UsageError, not_run
+from covey.errors import BadArguments, CoveyError, UsageError, not_run
 
 from .bodies import MAX_BODY_BYTES, MAX_STORING_BYTES, check_size, check_value, compress, count_body_bytes
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
@@ -48,6 +53,14 @@ SHORTEST_TRY_SECONDS = 0.001
 _storing = ByteSemaphore(MAX_STORING_BYTES)
 """The puts in flight, by connection. A flood that waits here cannot fill the broker's queue to the registry."""
 
+_OPTIONS: dict[str, tuple[Any, str]] = {
+    "delay": (Seconds, "a duration of at most 366 days"),
+    "attempts": (Attempts, "an integer from 1 to 1,000,000"),
+    "timeout": (TimeoutSeconds, "a positive duration of at most 366 days"),
+    "priority": (Priority, "an integer from 0 to 9"),
+}
+"""The type of each option of a job, and how an error describes it."""
+
 Store = Callable[[dict[str, str], msgspec.Raw, float], Awaitable[None]]
 """Stores a job or an event, given its headers, its encoded body, and the seconds for which to try."""
 
@@ -61,6 +74,17 @@ def logging_loss(subject: str) -> Iterator[None]:
         outcome = "may not have been stored" if error.may_have_run else "was not stored"
         log.error("%s %s (id %s): %s", subject, outcome, error.details.get("id", "unknown"), error)
         raise
+
+
+def check_options(options: dict[str, Any]) -> None:
+    """Raise BadArguments if the node would refuse one of a job's options. Its error would name an internal method."""
+    for name, value in options.items():
+        annotation, description = _OPTIONS[name]
+        with _refusing_locally("put"):
+            try:
+                msgspec.msgpack.decode(encode_item(value), type=annotation)
+            except msgspec.ValidationError:
+                raise BadArguments(f"a job's `{name}` must be {description}, not {value!r}") from None
 
 
 def with_body(job: NewJob, headers: dict[str, str], body: msgspec.Raw) -> NewJob:

@@ -126,6 +126,11 @@ class Worker:
         self._claims = Claims(handler, self._changed, self._is_interrupted)
         self._background_tasks: list[asyncio.Task[None]] = []
         """The loops of exchanges, polls and checks. There are none before the start, and after a drain."""
+        self._sentinel: asyncio.Task[object] | None = None
+        """A task that only waits, from the start on. Its cancellation shows that the event loop or the worker ends.
+
+        A background task cannot show that, because each `asyncio.timeout` that expires also cancels it for a moment.
+        """
 
     @asynccontextmanager
     async def working(self, drain_seconds: float) -> AsyncIterator[None]:
@@ -146,6 +151,7 @@ class Worker:
     async def _start(self) -> None:
         """Begin to work. Raises the errors that waiting would not cure, such as Denied."""
         await self._handler.start()
+        self._sentinel = asyncio.create_task(asyncio.Event().wait(), name=f"sentinel of {self._queue}")
         with housekeeping():
             try:
                 await repeat_in_outage(self._bus, self._exchange, START_SECONDS)
@@ -195,12 +201,14 @@ class Worker:
 
     def _is_interrupted(self) -> bool:
         """Whether the connection was closed, or the event loop is ending and has cancelled every task."""
-        return self._bus.closed or any(task.cancelling() for task in self._background_tasks)
+        return self._bus.closed or bool(self._sentinel and self._sentinel.cancelling())
 
     def _cancel_all(self) -> None:
         """Stop the exchanges and polls, and cancel all handlers."""
         while self._background_tasks:
             self._background_tasks.pop().cancel()
+        if self._sentinel:
+            self._sentinel.cancel()
         self._claims.interrupt_all()
 
     async def _report_leaving(self, unfinished: int) -> None:

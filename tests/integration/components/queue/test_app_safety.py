@@ -170,6 +170,39 @@ async def test_a_job_that_comes_after_its_app_has_stopped_goes_to_no_other(node)
         assert await (await node.bus.queue("mail").put()).result() == "blog"
 
 
+def make_shop(name):
+    """Return an app with the queue `mail`, which is empty, and the subscribed queue `orders`."""
+    app = make_mailer(name)
+
+    @app.event("order.placed", queue="orders")
+    async def handle(body: None) -> None:
+        pass
+
+    return app
+
+
+@on_node
+async def test_a_refused_app_takes_none_of_its_queues(node):
+    async with make_shop("old").running(node.state):
+        pass
+    with pytest.raises(covey.Refused, match="the queue 'orders' belongs to 'old'"):
+        async with make_shop("new").running(node.state):
+            pass
+    job = await node.bus.queue("mail").put()
+    async with make_shop("old").running(node.state):
+        assert await job.result() == "old"
+
+
+@on_node
+async def test_reserving_several_queues_waits_for_each_killed_owner(node):
+    for name in "ab":
+        await node.bus.queue(name).reserve("killed")
+        await asyncio.sleep(RENEW_SECONDS)
+    await node.bus.queue("a").reserve("new", others=["b"])
+    await asyncio.sleep(2 * LEASE_SECONDS)
+    assert [await call_queue(node.bus).disown(queue=name) for name in "ab"] == ["new", "new"]
+
+
 @on_node
 async def test_one_of_two_apps_that_start_at_once_gets_the_queue(node):
     async with AsyncExitStack() as stack:

@@ -14,7 +14,15 @@ from unittest.mock import ANY, Mock
 
 import covey
 import pytest
-from covey.components.interfaces.queue import LEASE_SECONDS, MAX_VALUE_BYTES, MAX_WAIT_SECONDS, call_queue
+from covey.components.client.queues.handler import Attempt
+from covey.components.client.queues.worker import Worker
+from covey.components.interfaces.queue import (
+    LEASE_SECONDS,
+    MAX_VALUE_BYTES,
+    MAX_WAIT_SECONDS,
+    RENEW_SECONDS,
+    call_queue,
+)
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import clock, cluster, node
 from opentelemetry import baggage, context
@@ -679,3 +687,79 @@ async def test_an_idle_worker_starts_a_job_at_once(node, queue, monkeypatch):
         await asyncio.sleep(1)
         assert await (await queue.put(0)).result(timeout=0.5) == 1
     assert named
+
+
+@on_node
+async def test_a_drain_that_begins_just_as_a_wait_of_the_worker_times_out_lets_its_job_finish(node, queue, monkeypatch):
+    """`asyncio.timeout` cancels its task for a moment, which must not look like the end of the event loop."""
+    sleeper = Sleeper()
+    job = await queue.put(LEASE_SECONDS, attempts=1)
+    timeouts = asyncio.Queue()
+
+    async def wait_until_exchange_is_due(self):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RENEW_SECONDS) as timeout:
+                if self._claims.list_running():
+                    timeouts.put_nowait(timeout)
+                await self._changed.until(self._is_exchange_due)
+
+    monkeypatch.setattr(Worker, "_wait_until_exchange_is_due", wait_until_exchange_is_due)
+    async with queue.work(sleeper):
+        await sleeper.started.get()
+        timeout = await timeouts.get()
+        timeout.reschedule(0)
+        await asyncio.sleep(0)
+        assert timeout.expired()
+    assert await job.result() == 1
+
+
+@on_node
+async def test_a_stop_reports_a_job_that_ends_in_the_same_turn_of_the_event_loop(node, queue):
+    started = asyncio.Event()
+    ended = set()
+
+    async def finish(turns: int):
+        started.set()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        ended.add(turns)
+
+    for turns in range(8):
+        started.clear()
+        job = await queue.put(turns, attempts=1)
+        async with queue.work(finish, drain=0):
+            await started.wait()
+        assert await job.state() == ("done" if turns in ended else "failed")
+    assert 0 < len(ended) < 8
+
+
+@on_node
+async def test_a_stop_gives_back_a_job_whose_handler_has_not_begun(node, queue, monkeypatch):
+    job = await queue.put(0, attempts=1)
+    arrived = asyncio.Event()
+
+    async def wait_for_ever(*arguments):
+        arrived.set()
+        await asyncio.Future()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Attempt, "_run", wait_for_ever)
+        async with queue.work(Sleeper(), drain=0):
+            await arrived.wait()
+    async with queue.work(Sleeper()):
+        assert await job.result() == 1
+
+
+@on_node
+async def test_an_invalid_option_of_a_put_is_named_with_its_range(node, queue):
+    for name, value, expected in [
+        ("priority", 10, "an integer from 0 to 9"),
+        ("priority", "high", "an integer from 0 to 9"),
+        ("attempts", 0, "an integer from 1 to 1,000,000"),
+        ("timeout", 0, "a positive duration of at most 366 days"),
+        ("delay", float("nan"), "a duration of at most 366 days"),
+    ]:
+        with pytest.raises(covey.BadArguments) as refused:
+            await queue.put(**{name: value})
+        assert refused.value.message == f"a job's `{name}` must be {expected}, not {value!r}"
+        assert not refused.value.may_have_run
