@@ -286,7 +286,8 @@ class QueueStats(Result, frozen=True):
 
     `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
     have used three or more attempts, and whose last error was not `Retry`. A `paused` queue hands out no jobs.
-    `expiring` counts those of the failed jobs that expire by themselves.
+    `expiring` counts those of the failed jobs that expire by themselves. `bytes` is the size of the unfinished jobs,
+    with the bodies that they share with other queues.
     """
 
     name: str
@@ -401,7 +402,10 @@ class QueueMethods(Protocol):
 
         With `defaults.owner`, this raises Refused if the queue has another owner, and has jobs or subscriptions. Only
         `disown` ends that. An empty queue is refused until its owner's last worker leaves or falls silent. The details
-        are then that `owner`, and an `expiry` that changes while it is alive. The owner also gets the queues in
+        are then that `owner`, and the `expiry` of its lease in seconds of the dispatcher's uptime. A caller only
+        compares that with the previous refusal's: if it has changed, the owner is alive, and waiting is pointless.
+
+        A first exchange with `leaving` only reserves the queue for its owner. The owner also gets the queues in
         `defaults.other_queues`. If one of them is refused, it gets none.
         """
 

@@ -23,7 +23,7 @@ class Bodies:
         self._bytes = 0
 
     def keep(self, key: JobKey, job: Job, jobs_ahead: int) -> None:
-        """Keep the data of a job, if its job will soon be handed out."""
+        """Keep the data of a job that will soon be handed out."""
         if job.state not in ("ready", "running") or not job.data or jobs_ahead > MAX_JOBS_AHEAD:
             return
         self._cache[key, job.spec.number] = job.data
@@ -43,5 +43,5 @@ class Bodies:
         return job.data or self._cache.get((key, job.spec.number))
 
     async def read(self, key: JobKey, job: Job) -> bytes | None:
-        """Return the data of a job whose job is stored, or None if the job has ended meanwhile."""
+        """Return the data of a stored job, or None if it has ended meanwhile."""
         return self.peek(key, job) or await self._storage.read_data(key, job)

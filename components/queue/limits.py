@@ -1,6 +1,9 @@
 """The cluster-wide limits on what the dispatcher adds. The registry checks the puts. Pure: no I/O.
 
 Each limit is checked twice: for the cluster, and for the entry of `applications` that lists the queue.
+
+A *share* is the part of the registry's quota for one kind of key. It *admits* any queue until it is full, and then only
+queues that hold little, so that one full queue does not stop the others.
 """
 
 from collections import Counter
@@ -87,7 +90,10 @@ class Limits:
             if entry in stopped_entries:
                 return False
             bounds = [share, parts[entry]] if entry in parts else [share]
-            return all(bound.admits(queue, size, uncounted=self._table.queues[queue].shared_bytes) for bound in bounds)
+            # The total of a bound has the bodies that events share, but what it counts for a queue does not. Without
+            # them, a queue of large events would seem to hold little.
+            shared_bytes = self._table.queues[queue].shared_bytes
+            return all(bound.admits(queue, size, uncounted=shared_bytes) for bound in bounds)
 
         return [queue for queue in queues if not fits(queue)]
 

@@ -396,7 +396,7 @@ def _check_id(id: str) -> str:
 
 
 def _read_delay(delay: DurationLike | datetime) -> float:
-    """Return the seconds of a delay. The time that a negative one was computed from has passed."""
+    """Return the seconds of a delay. A time in the past, or a negative duration, means no delay."""
     if isinstance(delay, datetime) and delay.utcoffset() is None:
         hint = "pass an aware datetime, as from datetime.now(UTC)"
         raise not_run(UsageError(f"the `delay` {delay} has no time zone", hint))

@@ -18,7 +18,10 @@ from .producer import Producer
 log = logging.getLogger(__name__)
 
 _MARK_ONLY = {DURABLE_HEADER: "1"}
-"""Plain events share a batch only if their headers are the same object."""
+"""Marks the plain copy of a durable event. The dispatcher hears that copy too, and would otherwise store it again.
+
+It is one object, because plain events share a batch only if their headers are the same object.
+"""
 
 
 class EventProducer(Producer):
