@@ -25,6 +25,7 @@ from .ledgers import ledgers
 from .outages import grace, repeat, wait_in_task
 from .store import get_store, guard
 from .waiting import following, split_keys
+from .workflows import noting_outage, wrap_get
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._store = get_store(self.url)
         self._failure_expires = self.prepare_expires(self.app.conf.get("result_failure_expires"))
         self._chord_lifetime = self.prepare_expires(self.app.conf.get("result_chord_expires"))
+        wrap_get(self.app.AsyncResult)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -81,7 +83,8 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # --- storing ---
 
     def get(self, key: bytes) -> bytes | None:
-        entry = wait_in_task(partial(self._store.read, self._registry_key(key)))
+        with noting_outage():
+            entry = wait_in_task(partial(self._store.read, self._registry_key(key)))
         return _unpack(entry.value) if entry else None
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
@@ -146,7 +149,9 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _write_meta(self, task_id: str, meta: Meta) -> None:
         """Store a task's state, unless it has succeeded: a second delivery must not replace its result."""
         key = self._registry_key(self.get_key_for_task(task_id))
-        value = {"state": meta["status"], **self._pack(self.encode({**meta, "task_id": str(task_id)}))}
+        state = _to_stored_state(meta["status"])
+        payload = self._pack(self.encode({**meta, "task_id": str(task_id)}))
+        value = {"state": state, **payload}
         lifetime = self._failure_expires if meta["status"] == states.FAILURE else self.expires
         entry = None  # Most tasks write only once, so the first attempt saves the read.
         while not self._store.write({key: value}, lifetime, [guard(key, entry)]):
@@ -303,6 +308,11 @@ class CeleryBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
 def _unpack(value: dict[str, str]) -> bytes:
     return value["text"].encode() if "text" in value else base64.b64decode(value["base64"])
+
+
+def _to_stored_state(state: Any) -> Any:
+    """Return a state in a form that the registry can hold. A task can give its own states any name."""
+    return state.encode(errors="backslashreplace").decode() if isinstance(state, str) else state
 
 
 def _is_ready(value: dict[str, str]) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -23,6 +24,8 @@ class Delivery:
     """That of the job's handler."""
     was_begun: bool = False
     """Whether another worker has acknowledged and begun the task, and was then lost."""
+    put_back: Callable[[dict[str, Any]], None] | None = None
+    """Returns the message to its inbox, if it came as an event and so has no job."""
     accepted_at: float = math.inf
     """When Celery took it, on the lease clock."""
     request: object = None
@@ -65,10 +68,13 @@ class Delivery:
             self.failure.add_note(traceback)
 
     def give_back(self, *, is_to_blame: bool = False) -> None:
-        """Return the job to the queue.
+        """Return the job to the queue, or the event to its inbox.
 
         If the task is to blame, the attempt fails: the queue delays the job, and reports it if it keeps failing.
         """
+        if self.put_back:
+            self.put_back(self.message)
+            return
         rejected = covey.Refused("Celery has rejected the task: its process died, it timed out, or it raised Reject")
         self.end(rejected if is_to_blame else covey.Retry("Celery has returned the task", after=0))
 

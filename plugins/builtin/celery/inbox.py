@@ -26,8 +26,10 @@ from .sending import TRACE
 
 log = logging.getLogger(__name__)
 
-MAX_WAITING_MESSAGES = 10_000
+MAX_WAITING_MESSAGES = 50_000
 """Beyond this, the oldest event is dropped. Jobs are limited by the slots."""
+
+DROPS_PER_WARNING = 1000
 
 STALL_SECONDS = 1.0
 """If Celery takes no message for this long, the waiting jobs return to the queue if other workers may lack jobs."""
@@ -62,7 +64,8 @@ class Inbox:
         self.wake = wake
         self._on_overdue = on_overdue
         self._pid = os.getpid()
-        self._waiting: deque[Delivery] = deque(maxlen=MAX_WAITING_MESSAGES)
+        self._waiting: deque[Delivery] = deque()
+        self._dropped = 0
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: dict[Binding, asyncio.Task[None]] = {}
@@ -236,14 +239,42 @@ class Inbox:
     async def _listen(self, events: covey.Subscription, accepts: Callable[[dict[str, Any]], bool]) -> None:
         async with events:
             async for event in events:
+                if event.missed:
+                    log.warning("the queue '%s' may lack messages: it has missed %d events", self._queue, event.missed)
                 try:
                     message = unpack_message(event.body)
                 except ValueError:
                     continue
                 # A retained event is old. It could be the command that has shut down the last worker.
                 if not event.welcome and accepts(message):
-                    self._waiting.append(Delivery(message))
+                    self._waiting.append(Delivery(message, put_back=self._put_back))
+                    if len(self._waiting) > MAX_WAITING_MESSAGES:
+                        self._drop_oldest_event()
                     self.wake()
+
+    def _drop_oldest_event(self) -> None:
+        with suppress(IndexError):  # Celery has taken them meanwhile.
+            position = 0
+            while (oldest := self._waiting[position]).outcome:
+                position += 1
+            if not self._withdraw(oldest):
+                return
+            if self._dropped % DROPS_PER_WARNING == 0:
+                log.warning(
+                    "the queue '%s' has %d unread messages, and has dropped its oldest (%d so far). With rpc://, "
+                    "read each result or set ignore_result",
+                    self._queue,
+                    MAX_WAITING_MESSAGES,
+                    self._dropped + 1,
+                )
+            self._dropped += 1
+
+    def _put_back(self, message: dict[str, Any]) -> None:
+        """Make an event's message the next one again. Celery's thread calls this, and may read again at once."""
+        if self._listeners:  # Otherwise the inbox has stopped.
+            message["properties"]["delivery_info"]["redelivered"] = True
+            self._waiting.appendleft(Delivery(message, put_back=self._put_back))
+            self.wake()
 
 
 def _make_busy_error() -> covey.Retry:

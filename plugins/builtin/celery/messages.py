@@ -1,6 +1,11 @@
-"""Carries a message's headers and properties as Redis's transport does: in kombu's JSON, which marks other types."""
+"""Carries a message's headers and properties as Redis's transport does: in kombu's JSON, which marks other types.
+
+A file name that is not UTF-8 has lone surrogates, which JSON can hold and covey cannot. Such a message has escapes in
+their place, for `covey queue show` and the workers of 0.10.0, and the JSON text of both parts beside them.
+"""
 
 import json
+import re
 from typing import Any
 
 from kombu.utils import json as kombu_json
@@ -8,12 +13,20 @@ from kombu.utils import json as kombu_json
 JSON_PARTS = ("headers", "properties")
 LARGE_INTEGER = "covey.integer"
 """The mark of an integer that MessagePack cannot hold."""
+EXACT_PARTS = "covey-exact-parts"
+"""The key of that JSON text."""
+
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 def pack_message(message: dict[str, Any]) -> dict[str, Any]:
     """Return a message as plain data."""
-    text = kombu_json.dumps({part: message[part] for part in JSON_PARTS})
-    return message | dict(json.loads(text, parse_int=_pack_integer))
+    parts = {part: message[part] for part in JSON_PARTS}
+    text, escapes = _SURROGATE.subn(_escape, kombu_json.dumps(parts, ensure_ascii=False))
+    packed = message | dict(json.loads(text, parse_int=_pack_integer))
+    if escapes:
+        packed[EXACT_PARTS] = kombu_json.dumps(parts)
+    return packed
 
 
 def unpack_message(message: Any) -> dict[str, Any]:
@@ -21,11 +34,18 @@ def unpack_message(message: Any) -> dict[str, Any]:
     match message:
         case {"body": str() | bytes(), "headers": dict(), "properties": {"delivery_info": dict()}}:
             try:
-                text = kombu_json.dumps({part: message[part] for part in JSON_PARTS})
-                return dict(message | kombu_json.loads(text, object_hook=_unpack_value))
+                unpacked = dict(message)
+                text = unpacked.pop(EXACT_PARTS, None) or kombu_json.dumps({part: message[part] for part in JSON_PARTS})
+                parts = kombu_json.loads(text, object_hook=_unpack_value)
+                return unpacked | {part: parts[part] for part in JSON_PARTS}
             except Exception as error:  # An application can register any decoder.
                 raise ValueError(f"its headers cannot be decoded: {error!r}") from None
     raise ValueError("it lacks a body, headers or properties")
+
+
+def _escape(surrogate: re.Match[str]) -> str:
+    """Return the JSON for a backslash and the surrogate's number."""
+    return rf"\\u{ord(surrogate[0]):04x}"
 
 
 def _pack_integer(digits: str) -> int | dict[str, str]:

@@ -4,6 +4,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from celery import current_app
+from celery.backends.rpc import RPCBackend
+
 TRANSIENT = 1
 """The `delivery_mode` of a message that need not be stored."""
 
@@ -22,7 +25,12 @@ def is_reply_queue(queue: str) -> bool:
 
 def is_reply(message: Mapping[str, Any], queue: str) -> bool:
     """Return whether a message for a queue is such a reply."""
-    return is_transient(message) and is_reply_queue(queue) and "task" not in message["headers"]
+    if not is_reply_queue(queue) or "task" in message["headers"]:
+        return False
+    if is_transient(message):
+        return True
+    # With `result_persistent`, a reply is not transient. Any other program's message for such a queue must be stored.
+    return "correlation_id" in message["properties"] and isinstance(current_app.backend, RPCBackend)
 
 
 def to_reply_exchange(queue: str) -> str:

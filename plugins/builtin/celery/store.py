@@ -17,7 +17,10 @@ from .connection import connect
 from .namespace import parse_url
 
 RESULT_SHARE = 0.92
-"""The used fraction of the quota from which results must wait. The alert `registry-full` fires earlier."""
+"""The used fraction of the quota from which results must wait. The alert `registry-full` fires earlier.
+
+The size of the next result plays no part, since a large one would then wait before that alert.
+"""
 ETCD_QUOTA_BYTES = 2**30
 """Stands in for etcd's quota, which covey does not know. It is half of etcd's default."""
 USAGE_SECONDS = 5.0
@@ -73,7 +76,7 @@ class Store:
             return attempt(self._current_lease(lifetime, unusable=lease))
 
     def require_room(self, size: int) -> None:
-        """Raise QuotaExceeded if a value of `size` bytes would fill the registry beyond `RESULT_SHARE`."""
+        """Raise QuotaExceeded if the registry is filled beyond `RESULT_SHARE`, or else count a value's `size`."""
         if covey.lease_clock() >= self._usage_due_at or self._written_bytes > self._quota / 1000:
             status = self.bus.call("registry", "status")
             self._size = status.get("size_bytes") or 0
@@ -82,7 +85,7 @@ class Store:
             self._usage_due_at = covey.lease_clock() + USAGE_SECONDS
             if self._size > self._quota * RESULT_SHARE:  # Without writes, no lease is replaced.
                 self._end_overdue_leases(self.bus.run_async(_read_time))
-        if self._size + size > self._quota * RESULT_SHARE:
+        if self._size > self._quota * RESULT_SHARE:
             raise covey.QuotaExceeded(
                 f"the registry has no room for Celery's results, which may fill it to {RESULT_SHARE:.0%} of its quota: "
                 "lower result_expires, set task_ignore_result, or raise the quota with `covey registry quota SIZE`"
