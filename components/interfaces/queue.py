@@ -286,7 +286,7 @@ class QueueStats(Result, frozen=True):
 
     `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
     have used three or more attempts, and whose last error was not `Retry`. A `paused` queue hands out no jobs.
-    `expiring` counts those of the failed jobs that expire by themselves. `bytes` is the size of the unfinished jobs,
+    `expiring` counts those of the failed jobs that expire by themselves. `bytes` is the size of the jobs and results,
     with the bodies that they share with other queues.
     """
 
@@ -309,7 +309,7 @@ class QueueStats(Result, frozen=True):
 
 
 class Stats(Result, frozen=True):
-    """The queues that have jobs, workers or subscriptions. While the cluster is `held`, no job is handed out.
+    """The queues that have jobs, workers, subscriptions or a pause. While the cluster is `held`, no job starts.
 
     `bytes` is what the unfinished jobs take of their share, `limit_bytes`. The done jobs have a share of their own.
     """

@@ -105,8 +105,10 @@ class Offers:
     def _find_only_new_job(self, name: str) -> JobKey | None:
         """Return a queue's only ready job, if it was put after the queue's last change was stored.
 
-        Another dispatcher then finds the offer, and this job as the oldest new one. Priority holds too: the worker's
-        free slot was stored before this put, and puts arrive in order, so all that came before that slot are known.
+        Another dispatcher then finds the offer, and this job as the oldest new one.
+
+        The same condition protects priority. The dispatcher learns of puts in their order. This put came after the
+        commit that ended the worker's previous job, so every put that this job made is known, and would be ready too.
         """
         queue = self._table.queues[name]
         if name in self._table.changed_queues or queue.last_put <= queue.last_commit:

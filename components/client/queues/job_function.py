@@ -49,6 +49,7 @@ class JobFunction:
         self._decoder = BodyDecoder(signature.annotation(parameters[0].name))
         self._function = function
         self.limit_result = signature.result_limiter()
+        """Reduces a result to the fields that the return annotation declares. None if there is nothing to leave out."""
         self.is_async = signature.is_async
 
     def bind(self, job: RunningJob, encoded_body: bytes) -> Callable[[], Any]:

@@ -138,12 +138,17 @@ class Worker:
         drain = partial(self._drain, drain_seconds)
         try:
             await self._start()
-            with running_worker(drain), draining_before_exit(drain):
+            with (
+                running_worker(drain),  # Another block that exits the program can then drain this worker too.
+                draining_before_exit(drain),  # A signal handler's `sys.exit()` would otherwise cancel the jobs.
+            ):
                 try:
-                    async with draining_workers_on_exit():
+                    async with (
+                        draining_workers_on_exit()
+                    ):  # If this block exits the program, all workers drain.
                         yield
                 finally:
-                    await drain()
+                    await drain()  # This is the ordinary end, and does no harm after the others.
         finally:
             self._cancel_all()
             self._handler.close()
