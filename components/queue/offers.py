@@ -96,10 +96,11 @@ class Offers:
         key = self._find_only_new_job(name)
         if key is None:
             return None
+        # The claim will be that of the worker's next exchange, which follows its latest `sequence`.
         job = self._table.get_runnable(key).to_offered(Holder(worker, lease.sequence), lease.defaults)
         if job.spec.attempts == 1:  # If the worker were lost, nobody would know whether the job has started.
             return None
-        is_fresh = abs(self._table.now - job.spec.created) < MAX_AGE_SECONDS
+        is_fresh = abs(self._table.now - job.spec.created) < MAX_AGE_SECONDS  # The clock may have been set back.
         return (key, job) if is_fresh and job.body.size <= MAX_BODY_BYTES else None
 
     def _find_only_new_job(self, name: str) -> JobKey | None:
@@ -108,7 +109,7 @@ class Offers:
         Another dispatcher then finds the offer, and this job as the oldest new one.
 
         The same condition protects priority. The dispatcher learns of puts in their order. This put came after the
-        commit that ended the worker's previous job, so every put that this job made is known, and would be ready too.
+        commit that ended the worker's previous job, so all puts of that earlier job are known, and would be ready too.
         """
         queue = self._table.queues[name]
         if name in self._table.changed_queues or queue.last_put <= queue.last_commit:

@@ -89,20 +89,23 @@ class QueueService:
         return [isinstance(response, Added) and (response.created or not only_new) for response in responses]
 
     async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
-        """Write the jobs that are valid and permitted, and return a result or an error for every job, in order."""
+        """Write the permitted jobs, and return a result or an error for every job, in order.
+
+        A connection's large puts take turns. If too many of them wait already, this raises Overloaded, and adds none.
+        """
         grant = await self._fetch_grant(request)
         responses: dict[int, Added | covey.CoveyError] = {}
-        valid: dict[int, NewJob] = {}
+        permitted: dict[int, NewJob] = {}
         for position, job in enumerate(jobs):
             try:
                 if grant is not None:  # None means that the caller's role allows every queue.
                     grant.require("queues", job.queue)
                 await self._router.enable()
-                valid[position] = job
+                permitted[position] = job
             except covey.CoveyError as error:
                 responses[position] = error
-        async with self._storing.hold(request.source, count_body_bytes(valid.values())):
-            responses |= zip(valid, await asyncio.gather(*map(self._write_job, valid.values())), strict=True)
+        async with self._storing.hold(request.source, count_body_bytes(permitted.values())):
+            responses |= zip(permitted, await asyncio.gather(*map(self._write_job, permitted.values())), strict=True)
         return [response for _, response in sorted(responses.items())]
 
     async def _write_job(self, job: NewJob) -> Added | covey.CoveyError:
