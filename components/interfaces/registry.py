@@ -267,6 +267,7 @@ class RegistrySummary(Result, frozen=True, kw_only=True):
     primary_name: Maybe[str | None] = UNSET
     leases: Maybe[int] = UNSET
     watches: Maybe[int] = UNSET  # Those that wait at the primary.
+    keeps_refusing: Maybe[bool] = UNSET  # Present while the primary keeps refusing writes that exceed the quota.
 
 
 class RegistryStatus(RegistrySummary, frozen=True, kw_only=True):

@@ -84,6 +84,7 @@ class RegistryMachine:
         self._writes_opened_index = 0  # The entry that enabled writes in this epoch.
         self._pending = PendingWrites()
         self._write_queue = WriteQueue(self.raft, self._pending)
+        self._quota = quota.Admission()
         self._job_admission = JobAdmission()
         self._read_index = ReadIndex()
         self._reads = ReadQueue(settings.read_slice_bytes)
@@ -462,7 +463,7 @@ class RegistryMachine:
     ) -> None:
         self._require_writable(body.id, body.system)
         if self._admit_write(body, waiter):
-            growth = quota.admit(self.store, body, self._pending.growth)
+            growth = self._quota.admit(self._now, self.store, body, self._pending.growth)
             if 0 < self._pending.batch_bytes > self.settings.max_batch_bytes - size:
                 self._propose(*self._pending.close_batch())
             if isinstance(request, messages.AddJob):
@@ -561,6 +562,8 @@ class RegistryMachine:
         report = status.build_report(
             self._now, self.raft, self.store, self.leading, self.read_only_reason, self.damaged, self.repaired
         )
+        if self._quota.keeps_refusing(self._now):
+            report = replace(report, keeps_refusing=True)
         self._reply(waiter, replace(report, watches=len(self._watchers.waiting)))
 
     def _handle_watch(self, request: messages.Watch, waiter: Waiter) -> None:
@@ -639,7 +642,9 @@ class RegistryMachine:
         if lease > lease_id_at(self.store.index):
             self._read_linearizably(waiter, lambda: self._reply(waiter, leases.not_found_error(lease)))
         elif self._admit_write(body, waiter):
-            growth = quota.admit(self.store, body, self._pending.growth) if isinstance(body, entries.Transaction) else 0
+            growth = 0
+            if isinstance(body, entries.Transaction):
+                growth = self._quota.admit(self._now, self.store, body, self._pending.growth)
             if self._pending.batch_bytes:
                 self._propose(*self._pending.close_batch())
             self._propose(body, [PendingWrite(body, [waiter], body.id, growth)])

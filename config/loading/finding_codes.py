@@ -172,8 +172,9 @@ FINDINGS: dict[str, str] = {
     "doctor.read_only": "The registry is read-only. Writes resume automatically once the reported cause is resolved.",
     "doctor.queues_down": "The plugin covey-queue does not work on the registry's primary, so no job can be added or "
     "handed out. Stored jobs are kept. Run `covey plugin why covey-queue` on that node.",
-    "doctor.quota": "The registry has used 80% of its quota or more. At the quota, writes that add data fail. Delete "
-    "keys, or raise it with `covey registry quota SIZE` if the servers have the memory.",
+    "doctor.quota": "The registry has used 80% of its quota or more, or keeps refusing a write that does not fit. At "
+    "the quota, writes that add data fail. Delete keys, or raise it with `covey registry quota SIZE` if the servers "
+    "have the memory.",
     "doctor.limit": "Something that accumulates has reached 80% of a fixed limit, at which covey refuses to add more. "
     "The hint says how to make room. The code also marks a limit that could not be checked in time.",
     "doctor.slow_disk": "A registry server's disk takes 100 ms or more to make a write durable. Writes that need this "

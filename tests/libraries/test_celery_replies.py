@@ -46,7 +46,7 @@ def running_worker(node, **settings):
 
 @pytest.fixture(scope="module")
 def settings(node):
-    with running_worker(node, worker_send_task_events=True, result_extended=True) as settings:
+    with running_worker(node, worker_send_task_events=True) as settings:
         yield settings
 
 
@@ -172,3 +172,23 @@ def test_a_caller_waits_for_a_workflow_while_its_node_is_down(app, node, tmp_pat
             (tmp_path / "go").touch()
         assert [value.result() for value in values] == [1, [1, 2], [1, 1]]
         assert repr(failure.exception()) == "ValueError('broken')"
+
+
+@pytest.mark.parametrize("size", [30_000, 300_000])
+def test_a_result_that_waits_under_a_small_quota_is_an_error_of_the_doctor(app, node, request, size):
+    """The registry is just below the 90% from which its size alone is an error, and so raises `registry-full`."""
+
+    def list_severities():
+        findings = node.call("dcm", "doctor", timeout=TIMEOUT_SECONDS)
+        return [each["severity"] for each in findings if each["code"] == "doctor.quota"]
+
+    bus = connect(app.conf.broker_url)
+    request.addfinalizer(lambda: node.call("dcm", "registry_quota", quota_bytes=2**30))
+    bus.registry.delete_prefix("/app/celery/results/")
+    bus.registry.put("/app/filler", "x" * 1_000_000)
+    node.call("dcm", "registry_quota", quota_bytes=int(bus.call("registry", "status")["size_bytes"] / 0.895))
+    block_until(lambda: list_severities() == ["warning"])
+    results = [app.tasks["echo"].delay("x" * size) for _ in range(2)]
+    block_until(lambda: list_severities() == ["error"])
+    bus.registry.delete("/app/filler")
+    assert [result.get(TIMEOUT_SECONDS) for result in results] == ["x" * size] * 2

@@ -4,6 +4,8 @@ The primary checks a write before it proposes it. Applying an entry never depend
 releases cannot diverge, and a replica of any size opens.
 """
 
+import math
+
 from covey.bus.messages import Role
 from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
 from covey.components.interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
@@ -24,6 +26,41 @@ from .validation import PackedOperations
 
 MIN_UPGRADED_QUOTA_BYTES = 640 * MIB
 """Its shares hold what the queues' own limit did before format 3."""
+
+RETRY_GAP_SECONDS = 5.0
+"""Refusals that are at most this far apart belong to one *series*, as those of a writer that waits for room do."""
+MIN_SERIES_SECONDS = 1.0
+"""A shorter series is taken for a writer that has given up."""
+
+
+class Admission:
+    """Checks writes against the quota, and remembers the latest series of refusals.
+
+    Under a small quota, a large value can be refused while the registry's size still looks harmless.
+    """
+
+    def __init__(self) -> None:
+        self._first_refused_at = -math.inf
+        self._last_refused_at = -math.inf
+
+    def admit(self, now: float, store: Store, body: Transaction, pending_growth: int) -> int:
+        """Return the bytes that a transaction may add to the users' data, or raise QuotaExceeded.
+
+        `pending_growth` is the sum of the results for the transactions that are not applied yet.
+        """
+        try:
+            return _check_growth(store, body, pending_growth)
+        except QuotaExceeded:
+            if now - self._last_refused_at > RETRY_GAP_SECONDS:
+                self._first_refused_at = now
+            self._last_refused_at = now
+            raise
+
+    def keeps_refusing(self, now: float) -> bool:
+        """Return whether a series of refusals goes on."""
+        if now - self._last_refused_at > RETRY_GAP_SECONDS:
+            return False
+        return self._last_refused_at - self._first_refused_at >= MIN_SERIES_SECONDS
 
 
 def estimate_size(store: Store) -> int:
@@ -63,11 +100,7 @@ def check_snapshot_size(store: Store, growth: int) -> None:
         raise QuotaExceeded(message, "remove jobs, or free space with `covey registry delete --prefix PREFIX`")
 
 
-def admit(store: Store, body: Transaction, pending_growth: int) -> int:
-    """Return the bytes that a transaction may add to the users' data, or raise QuotaExceeded.
-
-    `pending_growth` is the sum of the results for the transactions that are not applied yet.
-    """
+def _check_growth(store: Store, body: Transaction, pending_growth: int) -> int:
     growth = _measure_growth(store, body.then)
     if body.otherwise:
         growth = max(growth, _measure_growth(store, body.otherwise))

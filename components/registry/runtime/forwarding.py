@@ -565,6 +565,7 @@ class RequestRouter:
             closed_because=remote_report.closed_because,
             watches=remote_report.watches,
             quota_bytes=remote_report.quota_bytes,
+            keeps_refusing=remote_report.keeps_refusing,
         )
 
     async def _fetch_status(

@@ -257,14 +257,19 @@ def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
 def _check_quota(survey: Survey) -> Iterator[Finding]:
     registry = survey.status.registry
     size, quota = registry.size_bytes, registry.quota_bytes
-    if size and quota and size >= quota * QUOTA_USE_LIMITS[0]:
-        severity: Severity = "error" if size >= quota * QUOTA_USE_LIMITS[1] else "warning"
-        message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
-        hint = (
-            "writes that add data fail at the quota: free space with `covey registry delete --prefix PREFIX`, or raise "
-            "it with `covey registry quota SIZE`"
-        )
-        yield Finding("doctor.quota", severity, None, message, hint)
+    if not (size and quota):
+        return
+    message = f"the registry uses {size * 100 // quota}% of its quota of {quota / 2**20:,.0f} MiB"
+    hint = (
+        "writes that add data fail at the quota: free space with `covey registry delete --prefix PREFIX`, or raise "
+        "it with `covey registry quota SIZE`"
+    )
+    if size >= quota * QUOTA_USE_LIMITS[1]:
+        yield Finding("doctor.quota", "error", None, message, hint)
+    elif registry.keeps_refusing:
+        yield Finding("doctor.quota", "error", None, f"{message}, and keeps refusing writes that do not fit", hint)
+    elif size >= quota * QUOTA_USE_LIMITS[0]:
+        yield Finding("doctor.quota", "warning", None, message, hint)
 
 
 def _check_leases(survey: Survey) -> Iterator[Finding]:

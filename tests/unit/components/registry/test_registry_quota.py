@@ -56,6 +56,19 @@ def overfull(driver: Any) -> Any:
     return driver
 
 
+def test_the_status_reports_refusals_only_while_a_writer_keeps_trying(driver: Any) -> None:
+    def keeps_refusing() -> bool:
+        return "keeps_refusing" in driver.execute(Status())
+
+    leave_free(driver.open_writes(), 500)
+    for pause, expected in [(0, False), (6, False), (0.5, False), (0.5, True), (4, True)]:
+        driver.now += pause
+        assert is_refused(driver, put("/app/a"))
+        assert keeps_refusing() == expected
+    driver.now += 6
+    assert not keeps_refusing()
+
+
 def test_the_size_counts_the_overhead_of_keys_and_leases(driver: Any) -> None:
     assert driver.open_writes().execute(Status())["quota_bytes"] == GIB
     empty = size_of(driver)
