@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from .bus.lease_clock import lease_clock as lease_clock
     from .bus.messages import NodeInfo as NodeInfo
     from .bus.messages import Role as Role
-    from .bus.models import register_type as register_type
     from .bus.rpc.client import Client as Client
     from .bus.rpc.client import describe as describe
     from .bus.rpc.component_context import Local as Local
@@ -33,6 +32,8 @@ if TYPE_CHECKING:
     from .bus.rpc.typed.interface import Interface as Interface
     from .bus.server.grant_lookup import fetch_grant as fetch_grant
     from .bus.server.grants import Grant as Grant
+    from .bus.text.timestamps import format_time as format_time
+    from .bus.values.models import register_type as register_type
     from .bus.wall_clock import now as now
     from .components.client.blocking.connection import SyncConnection as SyncConnection
     from .components.client.blocking.connection import SyncRegistry as SyncRegistry
@@ -44,12 +45,9 @@ if TYPE_CHECKING:
     from .components.client.blocking.locks import SyncLease as SyncLease
     from .components.client.blocking.locks import SyncLock as SyncLock
     from .components.client.blocking.loop_thread import SyncIterator as SyncIterator
-    from .components.client.blocking.operations import SyncCluster as SyncCluster
-    from .components.client.blocking.operations import SyncNodes as SyncNodes
     from .components.client.blocking.queues import SyncJob as SyncJob
     from .components.client.blocking.queues import SyncQueue as SyncQueue
     from .components.client.blocking.streams import SyncStream as SyncStream
-    from .components.client.code_watch import CodeWatch as CodeWatch
     from .components.client.connection import Connection as Connection
     from .components.client.connection import connect as connect
     from .components.client.context import ComponentContext as ComponentContext
@@ -64,11 +62,6 @@ if TYPE_CHECKING:
     from .components.client.locks.client import Lock as Lock
     from .components.client.locks.queue import LockHolder as LockHolder
     from .components.client.locks.queue import lock_prefix as lock_prefix
-    from .components.client.operations.cluster import Cluster as Cluster
-    from .components.client.operations.nodes import Nodes as Nodes
-    from .components.client.operations.overview import Overview as Overview
-    from .components.client.operations.restart import Restarted as Restarted
-    from .components.client.operations.waiting import polling as polling
     from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
     from .components.client.queues.job_function import RunningJob as RunningJob
@@ -87,33 +80,38 @@ if TYPE_CHECKING:
     from .components.client.resource_results import ResourceRow as ResourceRow
     from .components.client.resource_watch import ResourceWatch as ResourceWatch
     from .components.client.resources import Resources as Resources
+    from .components.client.routine_calls import polling as polling
     from .components.client.trusted_clock import TrustedClock as TrustedClock
+    from .components.daemon.hosting.code_watch import CodeWatch as CodeWatch
     from .components.daemon.process.systemd_notify import notify_systemd as notify_systemd
     from .components.interfaces.cluster_file import Applied as Applied
     from .components.interfaces.groups import GroupMember as GroupMember
     from .components.interfaces.health import Finding as Finding
     from .components.interfaces.health import NodeStatus as NodeStatus
-    from .components.interfaces.limits import check_limit as check_limit
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
     from .components.interfaces.queue import JobSummary as JobSummary
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
+    from .components.operations.blocking import SyncCluster as SyncCluster
+    from .components.operations.blocking import SyncNodes as SyncNodes
+    from .components.operations.cluster import Cluster as Cluster
+    from .components.operations.nodes import Nodes as Nodes
+    from .components.operations.overview import Overview as Overview
+    from .components.operations.restart import Restarted as Restarted
+    from .components.policy.limits import check_limit as check_limit
     from .components.sections.section import Section as Section
     from .components.sections.section import SectionDraft as SectionDraft
+    from .config.atomic_files import write_atomic as write_atomic
     from .config.fields.field_types import Secret as Secret
     from .config.fields.quantities import Duration as Duration
     from .config.fields.quantities import between as between
     from .config.fields.quantity_text import to_seconds as to_seconds
     from .config.fields.setting_marks import Setting as Setting
+    from .config.hints.suggestions import closest_match as closest_match
     from .config.loading.verbatim import Verbatim as Verbatim
-    from .config.utilities.atomic_files import write_atomic as write_atomic
-    from .config.utilities.known_secrets import register_secret as register_secret
-    from .config.utilities.procfs import is_process_killed as is_process_killed
-    from .config.utilities.procfs import read_host_boot_id as read_host_boot_id
-    from .config.utilities.secret_text import is_literal_secret as is_literal_secret
-    from .config.utilities.suggestions import closest_match as closest_match
-    from .config.utilities.timestamps import format_time as format_time
+    from .config.secrets.known_secrets import register_secret as register_secret
+    from .config.secrets.secret_text import is_literal_secret as is_literal_secret
     from .controllers.api.abilities import Preview as Preview
     from .controllers.api.abilities import Previewable as Previewable
     from .controllers.api.abilities import Proposal as Proposal
@@ -137,6 +135,8 @@ if TYPE_CHECKING:
     from .controllers.api.reporter import Reporter as Reporter
     from .controllers.commands.subprocesses import CommandResult as CommandResult
     from .controllers.commands.subprocesses import run_command as run_command
+    from .controllers.host.procfs import is_process_killed as is_process_killed
+    from .controllers.host.procfs import read_host_boot_id as read_host_boot_id
     from .controllers.runtime.lifecycle import actor_task as actor_task
     from .controllers.runtime.lifecycle import discovery_deadline as discovery_deadline
     from .controllers.runtime.lifecycle import secret_check as secret_check
@@ -174,29 +174,29 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("Offloaded", "Request", "Requests", "Service", "verb"), "bus.rpc.services.service"),
     "Interface": "bus.rpc.typed.interface",
     "headers": "bus.rpc.header_context",
-    "polling": "components.client.operations.waiting",
+    "polling": "components.client.routine_calls",
     **dict.fromkeys(("Message", "Middleware"), "bus.rpc.middleware"),
     "RetryDelay": "bus.rpc.timing.retry_delay",
     "Stream": "bus.rpc.streams.reader",
     "SyncStream": "components.client.blocking.streams",
     **dict.fromkeys(("Event", "Subscription"), "bus.rpc.events.subscription"),
     **dict.fromkeys(("Connection", "connect"), "components.client.connection"),
-    "Cluster": "components.client.operations.cluster",
-    "Nodes": "components.client.operations.nodes",
-    "Overview": "components.client.operations.overview",
-    "Restarted": "components.client.operations.restart",
+    "Cluster": "components.operations.cluster",
+    "Nodes": "components.operations.nodes",
+    "Overview": "components.operations.overview",
+    "Restarted": "components.operations.restart",
     "Applied": "components.interfaces.cluster_file",
     **dict.fromkeys(("NodeDetails", "NodeState", "UndefinedNode"), "components.interfaces.nodes"),
     "ComponentContext": "components.client.context",
     "Local": "bus.rpc.component_context",
     **dict.fromkeys(("Finding", "NodeStatus"), "components.interfaces.health"),
-    "check_limit": "components.interfaces.limits",
+    "check_limit": "components.policy.limits",
     "require_feature": "components.client.features",
     **dict.fromkeys(
         ("SyncConnection", "connect_sync", "SyncRegistry", "SyncResources"), "components.client.blocking.connection"
     ),
     **dict.fromkeys(("SyncSubscription", "SyncGroup", "SyncGroupEvents"), "components.client.blocking.iterators"),
-    **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.client.blocking.operations"),
+    **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.operations.blocking"),
     **dict.fromkeys(("SyncLease", "SyncLock"), "components.client.blocking.locks"),
     "SyncIterator": "components.client.blocking.loop_thread",
     **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
@@ -221,10 +221,10 @@ _HOMES: dict[str, str] = {
         ("ResourceRow", "ResourceList", "ActionResult", "ResourceChange"), "components.client.resource_results"
     ),
     "ResourceWatch": "components.client.resource_watch",
-    "register_type": "bus.models",
+    "register_type": "bus.values.models",
     **dict.fromkeys(("Section", "SectionDraft"), "components.sections.section"),
     **dict.fromkeys(("Duration", "between"), "config.fields.quantities"),
-    "write_atomic": "config.utilities.atomic_files",
+    "write_atomic": "config.atomic_files",
     "backoff": "bus.backoff",
     "Verbatim": "config.loading.verbatim",
     **dict.fromkeys(("StandaloneResource", "StandaloneResources"), "controllers.runtime.standalone_resources"),
@@ -236,11 +236,11 @@ _HOMES: dict[str, str] = {
     "Undiscovered": "controllers.api.partial_discovery",
     **dict.fromkeys(("escape_name", "unescape_name"), "controllers.api.escaping"),
     **dict.fromkeys(("cancelled", "progress"), "controllers.api.progress"),
-    "closest_match": "config.utilities.suggestions",
-    "format_time": "config.utilities.timestamps",
-    **dict.fromkeys(("is_process_killed", "read_host_boot_id"), "config.utilities.procfs"),
-    "register_secret": "config.utilities.known_secrets",
-    "is_literal_secret": "config.utilities.secret_text",
+    "closest_match": "config.hints.suggestions",
+    "format_time": "bus.text.timestamps",
+    **dict.fromkeys(("is_process_killed", "read_host_boot_id"), "controllers.host.procfs"),
+    "register_secret": "config.secrets.known_secrets",
+    "is_literal_secret": "config.secrets.secret_text",
     **dict.fromkeys(("CommandResult", "run_command"), "controllers.commands.subprocesses"),
     "content_reference": "controllers.schema.content",
     **dict.fromkeys(("InstanceStatus", "Primary", "PrimarySettings", "Replicable"), "controllers.api.replication"),
@@ -248,7 +248,7 @@ _HOMES: dict[str, str] = {
     "Reporter": "controllers.api.reporter",
     "Secret": "config.fields.field_types",
     **dict.fromkeys(("Controller", "Found", "Member", "Node", "Resource", "action"), "controllers.api.base"),
-    "CodeWatch": "components.client.code_watch",
+    "CodeWatch": "components.daemon.hosting.code_watch",
     **dict.fromkeys(("Component", "IdentitySource", "hookimpl"), "plugins.hookspecs"),
 }
 """The module of each name. All other exported names are classes in `errors`."""
@@ -273,7 +273,7 @@ def _load(name: str) -> Any:
 
 
 def _require_linux() -> None:
-    from .config.utilities.operating_system import unsupported_system
+    from .components.system.operating_system import unsupported_system
 
     if reason := unsupported_system():
         raise ImportError(reason)

@@ -37,6 +37,7 @@ import psutil
 
 from .apps.testing import Apps, clear_node, wait_until_idle
 from .bus import virtual_clock
+from .bus.polling import Poll
 from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
 from .components.client.blocking.connection import connect_sync
@@ -51,7 +52,6 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
-from .config.utilities.polling import Poll
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode

@@ -12,13 +12,13 @@ from typing import Any
 
 import lz4.block
 import msgspec
-from covey.config.utilities.known_secrets import scrub, scrub_data
+from covey.config.secrets.known_secrets import scrub, scrub_data
 from covey.config.utilities.routine import BUILT_IN
 from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 
-from . import models, nesting
-from .arrays import packing
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
+from .values import models, nesting
+from .values.arrays import packing
 
 MAX_ENVELOPE_BYTES = 16 * 1024
 """Maximum envelope size in bytes."""

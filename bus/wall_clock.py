@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 
-from covey.config.utilities.timestamps import format_time
+from .text.timestamps import format_time
 
 _sources: list[Callable[[], float]] = [time.time]
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from covey.config.utilities.operating_system import unsupported_system
+from covey.components.system.operating_system import unsupported_system
 
 from .core.imports import permanent_imports
 

@@ -15,11 +15,11 @@ from .cluster_secret import read_secrets
 from .fields.field_types import Name, ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
 from .fields.strict_model import StrictModel
+from .host_port import join_host_port, split_host_port
 from .loading.error_messages import as_yaml, validation_error
 from .loading.findings import Problem, quoted
 from .loading.fixes import Repair
-from .utilities.file_modes import source_of
-from .utilities.host_port import join_host_port, split_host_port
+from .secrets.file_modes import source_of
 
 DEFAULT_PORT = 7400
 DEFAULT_STATE_DIR = "/var/lib/covey"

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from covey.errors import KeyExists, SecretFileError, WeakSecret
 
-from .utilities.atomic_files import write_atomic
-from .utilities.file_modes import is_exposed, read_obstacle, read_only_mount_hint
-from .utilities.known_secrets import remember_secret
+from .atomic_files import write_atomic
+from .secrets.file_modes import is_exposed, read_obstacle, read_only_mount_hint
+from .secrets.known_secrets import remember_secret
 
 MIN_SECRET_LENGTH = 32
 """Characters in a secret: 128 bits when written as hex."""

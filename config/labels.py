@@ -8,7 +8,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 
-from .utilities.suggestions import closest_match, format_some
+from .hints.suggestions import closest_match, format_some
 
 NO_NODE = "(selector)"
 """Is stored in `nodes` beside a selector.

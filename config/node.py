@@ -44,7 +44,8 @@ from .fields.field_types import (
 from .fields.label_types import Labels
 from .fields.quantities import Duration, Size, between
 from .fields.setting_marks import PUBLIC
-from .host.local_users import known_names, uids_of
+from .hints.broken_packages import explain_broken_plugins
+from .hints.suggestions import closest_match
 from .loading.conditional_defaults import ConditionalDefaults
 from .loading.error_locator import Part
 from .loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
@@ -52,11 +53,10 @@ from .loading.findings import Finding, Problem, quoted, sort_findings
 from .loading.fixes import DROP, Repair
 from .loading.loader import load, read
 from .loading.verbatim import KeepText
+from .local_users import known_names, uids_of
 from .log import LogSection
 from .registry import RegistrySection, registry_problems
-from .utilities.broken_packages import explain_broken_plugins
-from .utilities.file_modes import is_repairable_key, source_of
-from .utilities.suggestions import closest_match
+from .secrets.file_modes import is_repairable_key, source_of
 
 HostCheck = Callable[[Any, Mapping[str, Any]], Iterable[Problem]]
 """Checks a configuration against the host. The context contains the validated `config`."""

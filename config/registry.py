@@ -12,10 +12,10 @@ from pydantic import AfterValidator, Field, model_validator
 from .fields.field_types import ResolvedPath, resolve_path
 from .fields.setting_marks import PUBLIC
 from .fields.strict_model import StrictModel
+from .hints.install_hints import install_hint, requirements_of
 from .loading.error_messages import validation_error
 from .loading.findings import Problem, quoted
-from .utilities.file_modes import read_obstacle, source_of
-from .utilities.install_hints import install_hint, requirements_of
+from .secrets.file_modes import read_obstacle, source_of
 
 DEFAULT_PREFIX = "/covey"
 MAX_ENDPOINTS = 16

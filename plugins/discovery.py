@@ -16,7 +16,7 @@ from importlib import invalidate_caches
 from importlib.metadata import Distribution, EntryPoint, distributions
 from pathlib import Path
 
-from covey.config.utilities.broken_packages import (
+from covey.config.hints.broken_packages import (
     BrokenPackage,
     find_broken_packages,
     keep_pydantic_usable,

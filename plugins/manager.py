@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any, Literal
 
 import pluggy
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.errors import NotFound
 
 from . import hookspecs

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Any
 
-from covey.config.utilities.broken_packages import explain_broken_plugins, find_broken_packages
-from covey.config.utilities.install_hints import install_hint, requirements_of
-from covey.config.utilities.suggestions import closest_match, format_some
+from covey.config.hints.broken_packages import explain_broken_plugins, find_broken_packages
+from covey.config.hints.install_hints import install_hint, requirements_of
+from covey.config.hints.suggestions import closest_match, format_some
 from covey.errors import CoveyError, NotFound, PluginError, UsageError
 
 from .discovery import NAME_PATTERN, Candidate

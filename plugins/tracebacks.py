@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, TracebackType
 
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.errors import CoveyError, InvalidFile
 
 _MAX_MESSAGE_LENGTH = 300

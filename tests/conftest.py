@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 from covey.bus import virtual_clock
-from covey.config.utilities import known_secrets
+from covey.config.secrets import known_secrets
 from hypothesis import HealthCheck, settings
 
 ASYNC_TEST_TIMEOUT_SECONDS = 120.0

@@ -13,6 +13,9 @@ CHECKED = (
     "cli/resource",
     "components/client",
     "components/interfaces",
+    "components/operations",
+    "components/policy",
+    "components/records",
     "components/management/cluster_file",
     "components/management/declared",
 )

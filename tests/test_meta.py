@@ -35,11 +35,19 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "interfaces", "client", "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
+    "system", "interfaces", "records", "policy", "client", "operations",
+    "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
     "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
     "management/backups", "management/failover",
 )  # fmt: skip
 """The packages in `components/`. Each may import only those before it."""
+ON_DEMAND = {
+    (Path("components/client/connection.py"), "covey.components.operations.cluster.Cluster"),
+    (Path("components/client/connection.py"), "covey.components.operations.nodes.Nodes"),
+    (Path("components/client/blocking/connection.py"), "covey.components.operations.blocking.SyncCluster"),
+    (Path("components/client/blocking/connection.py"), "covey.components.operations.blocking.SyncNodes"),
+}
+"""The only imports against that order: the properties `cluster` and `nodes` of a connection load the operations."""
 MANAGEMENT = Path("components/management")
 BUILTIN_PLUGINS = Path("plugins/builtin")
 """The plugins that a third party could have written. They are outside the layers."""
@@ -139,6 +147,8 @@ def test_imports_follow_the_layers() -> None:
             )
         own, other = component_package(path), component_package(Path(*parts[1:]))
         if own and other and COMPONENT_PACKAGES.index(other) > COMPONENT_PACKAGES.index(own):
+            if (path, name) in ON_DEMAND:
+                continue
             violations.append(f"{path}:{line}: {own} imports {other}, which is above it")
     assert not violations, "\n".join(violations)
 
@@ -147,7 +157,7 @@ def test_connecting_loads_no_code_of_a_server() -> None:
     code = "import covey, sys; covey.connect, covey.connect_sync; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     components = {name.split(".")[2] for name in loaded if name.startswith("covey.components.")}
-    assert components == {"client", "interfaces"}
+    assert components == {"client", "interfaces", "records"}
     assert not [name for name in loaded if name.startswith("covey.bus.server")]
 
 
@@ -425,6 +435,8 @@ def find_import_cycles() -> Iterator[str]:
         for line, name in list_imports(path):
             target = names.get(name) or names.get(name.rpartition(".")[0])
             if target is None or path in (target, Path("__init__.py")):  # the root re-exports the public API
+                continue
+            if (path, name) in ON_DEMAND:
                 continue
             if path.is_relative_to(BUILTIN_PLUGINS) and not target.is_relative_to(BUILTIN_PLUGINS):
                 continue  # Nothing imports a built-in plugin, although it is inside a package that all layers import.

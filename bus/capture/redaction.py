@@ -14,10 +14,11 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
-from covey.bus import codec, nesting
-from covey.bus.secret_values import SECRET_HEADER, has_secret_header, hide_marked
-from covey.config.utilities.known_secrets import REDACTED
-from covey.config.utilities.secret_text import PRIVATE_KEY_START
+from covey.bus import codec
+from covey.bus.values import nesting
+from covey.bus.values.secret_values import SECRET_HEADER, has_secret_header, hide_marked
+from covey.config.secrets.known_secrets import REDACTED
+from covey.config.secrets.secret_text import PRIVATE_KEY_START
 from covey.errors import Malformed, TooLarge
 
 MAX_INSPECTED_BYTES = 1024 * 1024

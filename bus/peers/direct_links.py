@@ -23,7 +23,7 @@ from covey.bus.transport.keys import Keys
 from covey.bus.transport.listener import Incoming
 from covey.bus.transport.traffic import Traffic
 from covey.bus.transport.trust import Refusal
-from covey.config.utilities.host_port import endpoint, host_of
+from covey.config.host_port import endpoint, host_of
 from covey.errors import CoveyError, Malformed, UsageError
 
 from .authorization import Authorizer

@@ -13,7 +13,7 @@ from covey.bus.codec import MAX_BODY_BYTES
 from covey.bus.transport.dealer import Dealer, Failure
 from covey.bus.transport.descriptor import Descriptor
 from covey.bus.transport.sockets import TCP_OPTIONS, Context
-from covey.config.utilities.host_port import host_of, split_host_port
+from covey.config.host_port import host_of, split_host_port
 from covey.errors import CoveyError
 
 from . import framing

@@ -45,13 +45,13 @@ from covey.bus.messages import (
     Welcome,
     WorkerOptions,
 )
-from covey.bus.pydantic_types import is_model
 from covey.bus.streams import START_SUFFIX
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from covey.bus.transport.inproc import Pipe, listener_at
 from covey.bus.transport.ipc import IpcConnection
 from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user_label
 from covey.bus.transport.trust import RateLimit
+from covey.bus.values.pydantic_types import is_model
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.config.utilities.routine import BUILT_IN, POLL_PREFIX
 from covey.errors import (

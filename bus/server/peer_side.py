@@ -41,7 +41,7 @@ from covey.bus.transport.keys import Keys, is_key
 from covey.bus.transport.listener import Incoming
 from covey.bus.transport.traffic import BULK, Traffic, service_of
 from covey.bus.transport.trust import Refusal
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import Malformed, UsageError
 
 from .capture import Capture

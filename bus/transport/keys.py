@@ -11,8 +11,8 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from covey.config.utilities.atomic_files import write_atomic
-from covey.config.utilities.file_modes import daemon_user, is_exposed, read_only_mount_hint, shared_with_own_group
+from covey.config.atomic_files import write_atomic
+from covey.config.secrets.file_modes import daemon_user, is_exposed, read_only_mount_hint, shared_with_own_group
 from covey.errors import (
     CoveyError,
     KeyExists,

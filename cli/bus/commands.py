@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import click
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.node_names import NODE
 from covey.cli.core.options import DURATION
 from covey.cli.core.output import Block, Fields, Table, to_plain
 from covey.cli.core.session import Session, run_query
 from covey.cli.tap.sources.brokers import fetch_names
-from covey.components.client.operations.node_numbers import node_number
-from covey.config.utilities.node_names import NodeFormatter
+from covey.components.operations.node_numbers import node_number
 
 from .links import fetch_named_loads, load_table
 from .services import list_services, render_services

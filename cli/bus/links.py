@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.output import Table
 from covey.cli.core.session import Session
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.node_names import NodeFormatter
 
 if TYPE_CHECKING:
     from covey.bus.counters import LinkLoad

@@ -4,6 +4,8 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.bus.text.node_names import NodeFormatter
+from covey.bus.text.timestamps import format_time
 from covey.cli.core.body_arguments import parse_json, read_body
 from covey.cli.core.command_types import Command, standalone_command
 from covey.cli.core.header_option import header_option, parse_pairs
@@ -19,8 +21,6 @@ from covey.cli.core.output import (
 )
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.tap.sources.brokers import fetch_names
-from covey.config.utilities.node_names import NodeFormatter
-from covey.config.utilities.timestamps import format_time
 from covey.errors import CoveyError, NoService, NoVerb, Timeout, UsageError
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
 
     async def send(session: Session) -> Any:
         from covey.bus.rpc.typed.interface import ping
-        from covey.components.client.operations.waiting import polling
+        from covey.components.client.routine_calls import polling
 
         if not as_json and _looks_like_json(body):
             session.warnings.append(
@@ -252,7 +252,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
 
 
 def _print_event(stream: Stream, event: Event, node_names: NodeFormatter) -> None:
-    from covey.bus.secret_values import decode_redacted
+    from covey.bus.values.secret_values import decode_redacted
     from covey.cli.tap.views.view import format_headers
     from msgspec.structs import asdict
 

@@ -4,12 +4,12 @@ from contextlib import suppress
 from typing import Any
 
 import click
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.output import Block
 from covey.cli.core.session import Session, run_query
 from covey.cli.tap.sources.brokers import fetch_names
-from covey.components.client.operations.node_numbers import node_number
-from covey.config.utilities.node_names import NodeFormatter
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, NoService, UsageError
 
 STARTUP_LOSS_COUNTERS = ("no_target", "notes_dropped")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from covey.cli.core.session import Session
 from covey.components.client.providers import find_providers
-from covey.config.utilities.suggestions import closest_match, format_some
+from covey.config.hints.suggestions import closest_match, format_some
 from covey.errors import NoService
 
 SEARCH_TIMEOUT_SECONDS = 2.0

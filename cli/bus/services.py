@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session
 from covey.cli.tap.latency import latency_rows
 from covey.cli.tap.model.processes import is_built_in
 from covey.cli.tap.sources.brokers import Brokers, Histograms, Measurement
-from covey.config.utilities.control_characters import one_line
 from covey.config.utilities.routine import is_long_poll
 
 if TYPE_CHECKING:

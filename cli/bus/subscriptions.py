@@ -3,13 +3,13 @@
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.output import Block, Table, fields_of
 from covey.cli.core.session import Session
 from covey.cli.tap.model.processes import is_built_in
 from covey.cli.tap.sources.brokers import TIMEOUT_SHARE, Brokers, fetch_names
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.node_names import NodeFormatter
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 
 if TYPE_CHECKING:
     from covey.bus.server.interface import LinkBacklog, SubscriptionStatus

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, TypedDict
 import click
 from covey.cli.core.output import Block, Table, print_note
 from covey.cli.core.session import Session, run_query
-from covey.components.client.operations.hazards import UNSAFE_HINT, IfSafe, guarding
-from covey.components.client.operations.node_numbers import number_by_name
-from covey.components.client.operations.waiting import poll_until
+from covey.components.operations.hazards import UNSAFE_HINT, IfSafe, guarding
+from covey.components.operations.node_numbers import number_by_name
+from covey.components.operations.waiting import poll_until
 from covey.errors import CoveyError, InvalidFile, MoveFailed, Refused
 
 if TYPE_CHECKING:

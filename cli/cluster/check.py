@@ -22,8 +22,8 @@ def check(file: str, strict: bool) -> int:
     response or other name that only the cluster can have is a warning. Exits with code 10 on errors. Use - to read
     standard input.
     """
-    from covey.components.client.operations.sources import Sources
     from covey.components.management.cluster_file.offline_check import OfflineCheck
+    from covey.components.operations.sources import Sources
     from covey.config.loading.findings import render_findings
 
     text, name = read_text(file), input_name(file)

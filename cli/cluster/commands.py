@@ -14,9 +14,9 @@ from covey.cli.core.output import Block, Fields, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm_subject, ignored_wait_option, wait_option, yes_option
 from covey.cli.registry.commands import render_registry_status
-from covey.components.client.operations.hazards import IfSafe, check_safety, guarding
-from covey.components.client.operations.operation import NOT_IN_CLUSTER_HINT
-from covey.components.client.operations.waiting import poll_until
+from covey.components.operations.hazards import IfSafe, check_safety, guarding
+from covey.components.operations.operation import NOT_IN_CLUSTER_HINT
+from covey.components.operations.waiting import poll_until
 from covey.errors import CoveyError
 
 from . import check, drift, history, resume, rollout, secret
@@ -59,7 +59,7 @@ def status() -> int:
     with the reason.
     """
     with permanent_imports():
-        from covey.components.client.operations.overview import Overview, fetch_overview
+        from covey.components.operations.overview import Overview, fetch_overview
 
         from .overview import render_overview
 
@@ -355,8 +355,8 @@ def apply(
     On a terminal, it asks before it interrupts a running service. In a script or with -o json, it warns and proceeds.
     """
     with permanent_imports():
-        from covey.components.client.operations.questions import deletion_question
-        from covey.components.client.operations.settings_change import prepare_apply
+        from covey.components.operations.questions import deletion_question
+        from covey.components.operations.settings_change import prepare_apply
 
     send = prepare_apply(read_text(file), file, input_name(file), prune=prune, take_over=take_over, undefine=undefine)
     change = create_change(
@@ -490,7 +490,7 @@ def wait_for(predicate: str) -> int:
     for the local daemon to start; it exits with code 9 if there still is none.
     """
     if predicate == "converged":
-        from covey.components.client.operations.rollouts import wait_until_converged
+        from covey.components.operations.rollouts import wait_until_converged
 
         return run_query(wait_until_converged, render_status, timeout=60)
     if predicate == "ready":

@@ -8,11 +8,11 @@ import click
 from covey.cli.core.options import settings
 from covey.cli.core.output import Table, align_table, print_note, print_warning
 from covey.cli.core.waiting import confirm
-from covey.components.client.operations.hazards import IfSafe, describe_action
+from covey.components.operations.hazards import IfSafe, describe_action
 
 if TYPE_CHECKING:
-    from covey.components.client.operations.settings_change import Send, SettingsChange
     from covey.components.interfaces.cluster_file import Applied, Effect, Question
+    from covey.components.operations.settings_change import Send, SettingsChange
 
 
 if_version_option = click.option(
@@ -50,7 +50,7 @@ def create_change(
 
     Unless `if_reversible` is given, an irreversible step is shown by a `plan`, or left to the user at a prompt.
     """
-    from covey.components.client.operations.settings_change import SettingsChange
+    from covey.components.operations.settings_change import SettingsChange
 
     change = SettingsChange(send, kinds_to_confirm, format_question, yes, if_version, if_safe is not False)
     will_prompt = sys.stdin.isatty() and not yes
@@ -65,7 +65,7 @@ def run_confirmed(change: SettingsChange, command: Callable[[], int]) -> int:
 
     The question is asked between two sessions, so that no timeout runs while it waits.
     """
-    from covey.components.client.operations.settings_change import Unconfirmed
+    from covey.components.operations.settings_change import Unconfirmed
 
     try:
         return command()

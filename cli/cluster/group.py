@@ -9,7 +9,7 @@ from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 from covey.errors import Refused
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from covey.cli.core.hazards import if_safe_option
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import yes_option
-from covey.components.client.operations.hazards import IfSafe
+from covey.components.operations.hazards import IfSafe
 
 from .confirmation import create_change, if_reversible_option, if_version_option
 from .node_changes import undefine_option
@@ -49,7 +49,7 @@ def history(owner: str | None) -> int:
     Each change, by `covey cluster apply` or by a single command, makes a version. The last 100 are kept. ROLLOUT shows
     how a change of declared resources has ended.
     """
-    from covey.components.client.operations.questions import name_changes
+    from covey.components.operations.questions import name_changes
 
     def render(data: list[VersionSummary]) -> list[Block]:
         columns = ["version", "at", "by", "command", "changes"]
@@ -79,7 +79,7 @@ def diff(old: int, new: int | None, owner: str | None) -> int:
 
     With one VERSION, show what has changed since then.
     """
-    from covey.components.client.operations.settings_change import take_warnings
+    from covey.components.operations.settings_change import take_warnings
 
     async def request(session: Session) -> VersionDiff:
         return take_warnings(session, await session.dcm().cluster_diff(old=old, new=new, owner=owner))
@@ -127,8 +127,8 @@ def rollback(
 
     With --owner, only that owner's entries change. You can then leave out VERSION, to undo its last change.
     """
-    from covey.components.client.operations.questions import rollback_question
-    from covey.components.client.operations.settings_change import prepare_rollback
+    from covey.components.operations.questions import rollback_question
+    from covey.components.operations.settings_change import prepare_rollback
 
     if version is None and owner is None:
         raise click.UsageError("Missing argument 'VERSION'. Only --owner makes it optional.")

@@ -11,9 +11,9 @@ from .confirmation import ask, run_confirmed
 from .rollout import run_with_rollout
 
 if TYPE_CHECKING:
-    from covey.components.client.operations.settings_change import SettingsChange
     from covey.components.interfaces.cluster_file import Applied, NodeChange
     from covey.components.interfaces.hold import Resumed
+    from covey.components.operations.settings_change import SettingsChange
 
 
 undefine_option = click.option(
@@ -60,7 +60,7 @@ def apply_and_undefine(
     change: SettingsChange, render: Callable[[Applied], Iterator[Block]], plan: bool, wait: bool
 ) -> int:
     """Apply settings, then undefine the resources that they no longer declare."""
-    from covey.components.client.operations.removals import TIMEOUT_SECONDS, RemovingChange, removal_question
+    from covey.components.operations.removals import TIMEOUT_SECONDS, RemovingChange, removal_question
 
     removing = RemovingChange(change)
     if plan:

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from covey.bus.rpc.typed.results import Result
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.output import Block, Table, fields_of, format_cell
-from covey.components.client.operations.overview import Overview
 from covey.components.interfaces.hold import WAITING
-from covey.config.utilities.control_characters import one_line
+from covey.components.operations.overview import Overview
 
 MAX_ROWS = 20
 """Alerts and plugins that the table format shows."""

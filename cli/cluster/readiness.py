@@ -12,9 +12,9 @@ from covey.components.client.cluster_readiness import (
     find_obstacles,
     only_failures,
 )
-from covey.components.client.operations.operation import TIMEOUT_HINT
-from covey.components.client.operations.waiting import poll_until
 from covey.components.interfaces.health import ClusterStatus
+from covey.components.operations.operation import TIMEOUT_HINT
+from covey.components.operations.waiting import poll_until
 
 FAILED_PLUGIN_HINT = "a failed plugin may never become ready; see `covey plugin why NAME` on its node"
 

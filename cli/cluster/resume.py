@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.options import settings
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm, yes_option
-from covey.config.utilities.control_characters import one_line
 
 from .confirmation import effects_table, if_reversible_option
 from .node_changes import render_node_changes
@@ -37,7 +37,7 @@ def command(plan: bool, wait: bool, if_reversible: bool | None, yes: bool) -> in
     On a terminal, this shows the plan and asks. If the plan changes meanwhile, the cluster stays held. A script is not
     asked. Exits with code 1 if the rollout then fails, or a service starts on no node.
     """
-    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_after_hold
+    from covey.components.operations.rollouts import WAIT_TIMEOUT_SECONDS, wait_after_hold
 
     will_prompt = sys.stdin.isatty() and not yes and settings().output in (None, "table")
     if if_reversible is None:  # A person sees the plan, and the commit takes no step that was not shown.

@@ -4,17 +4,17 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 
 import click
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.options import settings
 from covey.cli.core.output import Block, Table, print_blocks, print_note, print_warning
 from covey.cli.core.session import Session, run_query
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 
 if TYPE_CHECKING:
-    from covey.components.client.operations.operation import Operation
     from covey.components.interfaces.cluster_file import Applied
     from covey.components.interfaces.rollouts import RolloutStatus
+    from covey.components.operations.operation import Operation
 
 
 MAX_NAMED_DECLARATIONS = 10
@@ -46,7 +46,7 @@ def retry(wait: bool) -> int:
 
     All nodes also retry the declarations that failed outside a rollout.
     """
-    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_after_retry
+    from covey.components.operations.rollouts import WAIT_TIMEOUT_SECONDS, begin_wait, wait_after_retry
 
     async def request(session: Session) -> RolloutStatus:
         result = await session.resources().rollout_retry()
@@ -59,7 +59,7 @@ def retry(wait: bool) -> int:
 
 def render_rollout(data: RolloutStatus) -> Iterator[Block]:
     """Render a rollout and its nodes."""
-    from covey.components.client.operations.rollouts import describe_node
+    from covey.components.operations.rollouts import describe_node
 
     if data.declarations:
         yield f"rollout of {format_some(data.declarations, MAX_NAMED_DECLARATIONS)}, started at {data.started}"
@@ -72,7 +72,7 @@ def render_rollout(data: RolloutStatus) -> Iterator[Block]:
 
 def render_rollout_outcome(applied: Applied) -> Iterator[Block]:
     """Render what has become of the rollout that an apply has started."""
-    from covey.components.client.operations.rollouts import list_own_declarations, list_unmatched
+    from covey.components.operations.rollouts import list_own_declarations, list_unmatched
 
     rollout = applied.rollout
     names = list_own_declarations(applied)
@@ -102,7 +102,7 @@ def run_with_rollout(
     wait_for_removals: Callable[[Operation], Awaitable[None]] | None = None,
 ) -> int:
     """Apply settings and print the result. As text, the changes come before the wait, which may be long or fail."""
-    from covey.components.client.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
+    from covey.components.operations.rollouts import WAIT_TIMEOUT_SECONDS, follow_rollout
 
     prints_early = wait and settings().output not in ("json", "yaml")
 

@@ -16,8 +16,8 @@ from .node_changes import apply_and_undefine, render_node_changes
 from .rollout import render_rollout_outcome, run_with_rollout
 
 if TYPE_CHECKING:
-    from covey.components.client.operations.settings_change import SettingsChange
     from covey.components.interfaces.cluster_file import Applied, Change
+    from covey.components.operations.settings_change import SettingsChange
 
 
 TIMEOUT_SECONDS = 60.0
@@ -36,7 +36,7 @@ def run_change(change: SettingsChange, plan: bool, undefine: bool, wait: bool) -
 
 def render_changes(changes: list[Change]) -> Iterator[Block]:
     """Render each change with the fields that differ."""
-    from covey.components.client.operations.questions import ACTION_SIGNS
+    from covey.components.operations.questions import ACTION_SIGNS
 
     for change in changes:
         yield f"{ACTION_SIGNS[change.action]} {change.section}/{change.name}"
@@ -57,8 +57,8 @@ def _describe_owner(change: Change) -> Iterator[str]:
 
 
 def _render_result(data: Applied) -> Iterator[Block]:
-    from covey.components.client.operations.outcome import list_removed
-    from covey.components.client.operations.questions import ACTION_SIGNS, name_source
+    from covey.components.operations.outcome import list_removed
+    from covey.components.operations.questions import ACTION_SIGNS, name_source
 
     source = name_source(data)
     yield from render_changes(data.changes)
@@ -92,7 +92,7 @@ def _render_result(data: Applied) -> Iterator[Block]:
 
 
 def _changed_fields(before: Any, after: Any) -> Iterator[str]:
-    from covey.config.utilities.text_diff import is_long_text, unified_diff
+    from covey.bus.text.text_diff import is_long_text, unified_diff
 
     if not (isinstance(before, dict) and isinstance(after, dict)):
         before, after = {"value": before}, {"value": after}

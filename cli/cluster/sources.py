@@ -7,14 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from covey.cli.core.session import Session
-from covey.components.client.operations.sources import fetch_classes, name_in_dump
-from covey.components.interfaces.declarations import (
-    RESOURCES_SECTION,
-    attribute_type,
-    list_places,
-)
-from covey.config.utilities.atomic_files import write_atomic
-from covey.config.utilities.file_modes import make_output_private
+from covey.components.operations.sources import fetch_classes, name_in_dump
+from covey.components.records.declarations import RESOURCES_SECTION, attribute_type, list_places
+from covey.config.atomic_files import write_atomic
+from covey.config.secrets.file_modes import make_output_private
 from covey.controllers.schema.content import (
     as_text,
     is_content_reference,

@@ -27,7 +27,7 @@ _file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_da
 def installed_plugins() -> dict[str, Any]:
     """Return the installed plugins' inputs to configuration validation, and warn about broken packages and plugins."""
     from covey.components.dcm.node import config_file
-    from covey.config.utilities.broken_packages import find_broken_packages
+    from covey.config.hints.broken_packages import find_broken_packages
     from covey.plugins.manager import PluginManager
     from covey.plugins.middleware import InstalledMiddleware
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from covey.cli.core.output import print_note
 from covey.config.node import load_node
-from covey.config.utilities.file_modes import Credentials, DaemonUser, checking_for
+from covey.config.secrets.file_modes import Credentials, DaemonUser, checking_for
 from covey.errors import CoveyError
 
 UNIT_DIRECTORIES = tuple(Path(root, "systemd/system") for root in ("/etc", "/run", "/usr/lib", "/lib"))

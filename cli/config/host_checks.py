@@ -15,11 +15,11 @@ from covey.components.dcm.node.defined_name import ignored_name_warning
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.lock import lock_holder
 from covey.components.dcm.storage.store import Store
-from covey.config.host.adapter_selection import AUTO
-from covey.config.host.host_addresses import non_loopback, scan_addresses
+from covey.components.system.host_addresses import non_loopback, scan_addresses
+from covey.config.adapter_selection import AUTO
 from covey.config.loading.findings import Problem
 from covey.config.node import NodeConfig
-from covey.config.utilities.file_modes import daemon_user
+from covey.config.secrets.file_modes import daemon_user
 from covey.controllers.builtin.ocf import Ocf
 from covey.controllers.runtime.options import create_controller
 from covey.errors import CoveyError, IdentityUnreadable, PluginError

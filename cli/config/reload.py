@@ -10,7 +10,7 @@ from covey.cli.core.hazards import if_safe_option
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.plugin.options import RESTART_TIMEOUT_SECONDS, force_option
-from covey.components.client.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
+from covey.components.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
 from covey.errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 
 _ADVICE = {
     ("controller", "controllers"): "Controllers are plugins: see `covey plugin ls` and `covey resource classes`.",

@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
-from covey.config.utilities.control_characters import indented_lines, one_line
-from covey.config.utilities.trace_ids import short_trace_id
+from covey.bus.text.control_characters import indented_lines, one_line
+from covey.bus.text.trace_ids import short_trace_id
 
 from .output import Block
 

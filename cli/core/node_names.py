@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, NotFound
 
 from .options import Converter, Settings

@@ -16,8 +16,8 @@ from functools import cache
 from logging import ERROR, INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
-from covey.config.utilities.control_characters import escape_controls, one_line
-from covey.config.utilities.suggestions import format_some
+from covey.bus.text.control_characters import escape_controls, one_line
+from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError
 from covey.plugins import journal
 
@@ -381,7 +381,9 @@ def to_plain(value: Any, max_array_size: float = math.inf) -> Any:
     unwrapped = _unwrap_result(value)
     if unwrapped is not value:
         return to_plain(unwrapped, max_array_size)
-    packing = sys.modules.get("covey.bus.arrays.packing")  # A command that has not loaded it has received no array.
+    packing = sys.modules.get(
+        "covey.bus.values.arrays.packing"
+    )  # A command that has not loaded it has received no array.
     layout = packing and packing.find_layout(value)
     if layout and layout.has_list_form and math.prod(layout.shape) <= max_array_size:
         return to_plain(layout.to_list())
@@ -465,6 +467,6 @@ def _is_ascii_only() -> bool:
 
 def timestamp() -> str:
     """Return the current UTC time in RFC 3339 format, with milliseconds."""
-    from covey.config.utilities.timestamps import format_time
+    from covey.bus.text.timestamps import format_time
 
     return format_time(time.time())

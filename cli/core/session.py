@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
-from covey.components.client.operations.operation import Operation
+from covey.components.operations.operation import Operation
 from covey.errors import (
     ConnectionLost,
     NoDaemon,

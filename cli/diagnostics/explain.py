@@ -9,8 +9,8 @@ from covey import errors
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.output import Block, Table, to_json
 from covey.cli.core.session import print_local_result
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.finding_codes import FINDINGS
-from covey.config.utilities.suggestions import closest_match
 
 FINDINGS_EXIT_CODE = 3
 

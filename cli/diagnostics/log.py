@@ -14,7 +14,7 @@ from covey.cli.core.options import settings
 from covey.cli.core.output import Block, Stream, Table, fields_of, print_note
 from covey.cli.core.session import OUTAGES, Session, print_local_result, run_in_session, run_query
 from covey.cli.registry.commands import value_text
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 from covey.errors import NoDaemon
 
 if TYPE_CHECKING:

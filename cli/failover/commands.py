@@ -14,8 +14,8 @@ from covey.cli.core.node_names import identify_node
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
-from covey.components.client.operations.hazards import IfSafe, guarding, warn_of_pending_fencings
-from covey.components.client.operations.operation import Operation
+from covey.components.operations.hazards import IfSafe, guarding, warn_of_pending_fencings
+from covey.components.operations.operation import Operation
 from covey.errors import NoQuorum, NoService, NotOnline, Timeout
 
 from .reasons import describe_reason
@@ -140,8 +140,8 @@ def define(file: str, wait: bool, if_safe: IfSafe, yes: bool) -> int:
 
     async def apply(session: Session) -> list[DefinedService]:
         from covey.bus.rpc.typed.interface import ping
-        from covey.components.client.operations.rollouts import follow_rollout
         from covey.components.management.failover.interface import DefinedService
+        from covey.components.operations.rollouts import follow_rollout
         from msgspec.structs import asdict
 
         await _call(session, lambda _: ping(session, "failover"))

@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.cli.core.session import Session
-from covey.config.utilities.polling import Poll
 from covey.errors import (
     Busy,
     CompareFailed,

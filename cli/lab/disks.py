@@ -11,10 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from covey.bus.polling import Poll
 from covey.cli.core.options import Settings
 from covey.cli.core.session import open_session
 from covey.components.dcm.storage.layout import Layout
-from covey.config.utilities.polling import Poll
 from covey.errors import CoveyError, Timeout
 
 from .layout import MAX_NODES, Lab, Node, write_node_file

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Sequence
 from itertools import dropwhile
 
-from covey.config.utilities.polling import Poll
+from covey.bus.polling import Poll
 from covey.errors import LabFailed, Refused
 
 from .layout import Member, dir_argument

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from covey.config.atomic_files import write_atomic
 from covey.config.fields.names import MAX_SOCKET_PATH_BYTES
-from covey.config.utilities.atomic_files import write_atomic
 from covey.errors import InvalidFile, NoLab, Refused, UsageError
 
 DEFAULT_DIR = "covey-lab"

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from itertools import batched
 from typing import Any
 
+from covey.bus.polling import Poll
 from covey.cli.cluster.readiness import poll_until_ready
 from covey.cli.core.options import Settings
 from covey.cli.core.session import Session, open_session
-from covey.components.client.operations.waiting import poll_until
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.lock import lock_holder
 from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.registry import RegistryStatus
-from covey.config.utilities.polling import Poll
+from covey.components.operations.waiting import poll_until
 from covey.errors import LabFailed, NoDaemon, Refused, Timeout
 
 from . import etcd

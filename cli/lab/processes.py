@@ -15,9 +15,9 @@ from subprocess import TimeoutExpired
 from typing import IO, NamedTuple
 
 import psutil
+from covey.bus.polling import Poll
 from covey.components.daemon.process.fork_server import ForkedProcess, ForkServer
-from covey.config.utilities.polling import Poll
-from covey.config.utilities.procfs import read_host_boot_id
+from covey.controllers.host.procfs import read_host_boot_id
 from covey.errors import LabFailed, Refused
 
 from .layout import Node, dir_argument

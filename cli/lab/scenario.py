@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+from covey.bus.polling import Poll
 from covey.config.fields.quantities import Duration
 from covey.config.fields.strict_model import StrictModel
 from covey.config.loading.findings import Problem
 from covey.config.loading.loader import load
-from covey.config.utilities.polling import Poll
 from covey.errors import LabFailed
 from pydantic import Field, model_validator
 

@@ -3,11 +3,11 @@
 from typing import TYPE_CHECKING
 
 import click
+from covey.bus.text.display_units import format_duration
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.options import DURATION
 from covey.cli.core.output import Block, Fields, Table
 from covey.cli.core.session import run_query
-from covey.config.utilities.display_units import format_duration
 
 if TYPE_CHECKING:
     from covey.components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary, RevokeResult

@@ -101,7 +101,7 @@ def locks(prefix: str) -> int:
     async def fetch(session: Session) -> Any:
         from covey.components.client.locks.queue import escape_name, holders
         from covey.components.client.registry.watch import read_listing
-        from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+        from covey.components.records.registry_keys import LOCKS_PREFIX
 
         items, _ = await read_listing(session.registry(), LOCKS_PREFIX + escape_name(prefix))
         return [asdict(holder) for holder in holders(items)]

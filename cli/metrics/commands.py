@@ -8,7 +8,7 @@ from covey.cli.core.command_types import standalone_command
 from covey.cli.core.options import settings
 from covey.cli.core.output import print_note
 from covey.cli.core.session import print_local_result
-from covey.config.utilities.host_port import split_host_port
+from covey.config.host_port import split_host_port
 from covey.errors import CoveyError, UsageError
 
 DEFAULT_MAX_SERIES = 100_000
@@ -51,7 +51,7 @@ def command(
     import asyncio
     import signal
 
-    from covey.config.utilities.hangup import sighup_reloads
+    from covey.components.system.hangup import sighup_reloads
 
     from .collectors import Selection, scrape
     from .roles import read_role

@@ -7,7 +7,7 @@ from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.node_names import NODE
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 
 from .changes import run_change
 

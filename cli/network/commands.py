@@ -8,7 +8,7 @@ from covey.cli.core.node_names import NODE
 from covey.cli.core.options import Converter, settings
 from covey.cli.core.output import Block, Fields, Stream, Table
 from covey.cli.core.session import Session, run_in_session, run_query
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 
 from .changes import run_change
 

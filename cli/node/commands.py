@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.bus.text.display_units import format_duration
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.file_arguments import NamedPath
 from covey.cli.core.hazards import if_safe_option
@@ -16,10 +17,9 @@ from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Block, Fields, Table, fields_of, format_cell, print_note
 from covey.cli.core.session import Session, print_local_result, run_query
 from covey.cli.core.waiting import confirm, confirm_subject, ignored_wait_option, wait_option, yes_option
-from covey.components.client.operations.hazards import IfSafe, Loss, guarding, let_force_accept
-from covey.components.client.operations.node_numbers import node_number
-from covey.components.client.operations.waiting import poll_until
-from covey.config.utilities.display_units import format_duration
+from covey.components.operations.hazards import IfSafe, Loss, guarding, let_force_accept
+from covey.components.operations.node_numbers import node_number
+from covey.components.operations.waiting import poll_until
 from covey.errors import CoveyError, IdentityClone, from_wire
 
 from . import removal
@@ -202,7 +202,7 @@ def restart(unit: str, force: bool, if_safe: IfSafe) -> int:
 
     from covey.cli.core.session import CONNECT_TIMEOUT_SECONDS
     from covey.components.client.connection import connect
-    from covey.components.client.operations.restart import RESTART_TIMEOUT_SECONDS, Restart, postpone
+    from covey.components.operations.restart import RESTART_TIMEOUT_SECONDS, Restart, postpone
 
     from .running_unit import check_unit, restart_unit
 
@@ -335,7 +335,7 @@ def define(
 
     async def request(session: Session, replace: bool = True) -> DefinedNode:
         import msgspec
-        from covey.components.client.operations.node_states import wait_for_state
+        from covey.components.operations.node_states import wait_for_state
 
         dcm = session.dcm()
         node = await dcm.node_define(
@@ -504,7 +504,7 @@ def online(node: str | None, wait: bool) -> int:
 
     The node joins now and whenever its daemon starts. NODE defaults to the local node.
     """
-    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, bring_online
+    from covey.components.operations.node_states import TIMEOUT_SECONDS, bring_online
 
     request = partial(bring_online, node=node, wait=wait)
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)
@@ -523,7 +523,7 @@ def offline(node: str | None, if_safe: IfSafe, wait: bool) -> int:
     It is refused if the quorum would be lost, a failover service could run nowhere, or commits would wait. If the
     quorum is lost already, only an explicit --if-safe refuses.
     """
-    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, take_offline
+    from covey.components.operations.node_states import TIMEOUT_SECONDS, take_offline
 
     request = partial(take_offline, node=node, if_safe=if_safe, wait=wait)
     return run_query(request, _render_fields, timeout=TIMEOUT_SECONDS)

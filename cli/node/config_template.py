@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from covey.cli.core.output import print_note
+from covey.components.system.host_addresses import own_addresses
 from covey.config.fields.names import id_problem
-from covey.config.host.host_addresses import own_addresses
 from covey.errors import CoveyError, InvalidFile, KeyMissing, Refused, UsageError
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from covey.cli.core.node_names import NODE, identify_node
 from covey.cli.core.output import Block, Fields, fields_of
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm_subject, ignored_wait_option, wait_option, yes_option
-from covey.components.client.operations.hazards import IfSafe
-from covey.components.client.operations.node_numbers import node_number
-from covey.components.client.operations.waiting import poll_until
+from covey.components.operations.hazards import IfSafe
+from covey.components.operations.node_numbers import node_number
+from covey.components.operations.waiting import poll_until
 
 if TYPE_CHECKING:
     from covey.components.interfaces.nodes import ReplacedNode, UndefinedNode
@@ -34,7 +34,7 @@ def undefine(node: str, if_safe: IfSafe, yes: bool) -> int:
     Settings that name the node stay valid, and a warning lists them. The command is refused if a service may stay
     active on the node, as a paused one does.
     """
-    from covey.components.client.operations.node_states import TIMEOUT_SECONDS, undefine_node
+    from covey.components.operations.node_states import TIMEOUT_SECONDS, undefine_node
 
     prompt = f"Remove node {node} from the cluster and erase its local data?"
     confirm_subject(prompt, yes, lambda session: identify_node(session, node))

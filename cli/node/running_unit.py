@@ -5,7 +5,7 @@ from pathlib import Path
 from covey.bus.threads import run_detached
 from covey.cli.config.commands import load_or_fail
 from covey.cli.config.daemon_view import as_daemon, node_file_of
-from covey.config.host.systemd import RESTART_PROPERTIES, check_restartable, show_unit, systemctl
+from covey.components.system.systemd import RESTART_PROPERTIES, check_restartable, show_unit, systemctl
 from covey.errors import CoveyError, Failed, Refused
 
 

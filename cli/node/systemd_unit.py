@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from covey.config.utilities.install_hints import PACKAGED_COMMAND, covey_command, is_packaged
+from covey.config.hints.install_hints import PACKAGED_COMMAND, covey_command, is_packaged
 from covey.errors import CoveyError, Refused, UsageError
 
 UNITS = Path("/etc/systemd/system")

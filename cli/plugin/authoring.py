@@ -13,7 +13,7 @@ from covey.cli.core.file_arguments import NamedPath
 from covey.cli.core.options import settings
 from covey.cli.core.output import Block, to_json
 from covey.cli.core.session import print_local_result
-from covey.config.utilities.install_hints import install_hint
+from covey.config.hints.install_hints import install_hint
 from covey.errors import CoveyError, InvalidFile, UsageError
 
 _directory_argument = click.argument("directory", metavar="[DIR]", default=".", type=NamedPath(path_type=Path))

@@ -10,8 +10,8 @@ from covey.cli.core.log_lines import render_log
 from covey.cli.core.node_names import NODE
 from covey.cli.core.output import Block, Fields, Table, fields_of
 from covey.cli.core.session import Session, run_query
-from covey.components.client.operations.hazards import IfSafe, check_safety, guarding
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.hazards import IfSafe, check_safety, guarding
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, NoService
 
 from . import authoring

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.client import Client, connect
 from covey.components.interfaces.dcm import call_dcm
-from covey.config.utilities.polling import Poll
 from covey.controllers.kit.temporary_install import install_for_test
 from covey.errors import CoveyError, NoDaemon
 from covey.plugins.debugger import BREAKPOINT_HOOK
@@ -82,7 +82,7 @@ class DevNode:
 def _start(file: Path, debug: bool) -> subprocess.Popen[bytes]:
     """Start a daemon that dies with this process, and that Ctrl-C does not reach."""
     program = (
-        "from covey.cli import run; from covey.config.host.prctl import die_with_parent; "
+        "from covey.cli import run; from covey.components.system.prctl import die_with_parent; "
         f"die_with_parent({os.getpid()}) and run()"
     )
     command = [sys.executable, "-B", "-P", "-c", program, "node", "start", str(file)]

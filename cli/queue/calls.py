@@ -13,7 +13,10 @@ from covey.bus.codec import encode_item
 from covey.bus.messages import topic_matches
 from covey.bus.rpc.header_context import explicit_headers
 from covey.bus.rpc.timing.retry_delay import RetryDelay
-from covey.bus.secret_values import SECRET_HEADER
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.display_units import format_quantity
+from covey.bus.text.trace_ids import short_trace_id
+from covey.bus.values.secret_values import SECRET_HEADER
 from covey.cli.core.node_names import COMPLETION_TIMEOUT_SECONDS
 from covey.cli.core.options import Settings
 from covey.cli.core.output import print_note
@@ -35,10 +38,7 @@ from covey.components.interfaces.queue import (
     call_queue,
     job_trace_id,
 )
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.display_units import format_quantity
-from covey.config.utilities.known_secrets import REDACTED
-from covey.config.utilities.trace_ids import short_trace_id
+from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import (
     ChangedMeanwhile,
     ConnectionLost,

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.body_arguments import read_body
 from covey.cli.core.command_types import CommandGroup, Function
 from covey.cli.core.header_option import header_option
 from covey.cli.core.options import DURATION, Settings
 from covey.cli.core.session import run_in_session, run_query
 from covey.cli.core.waiting import confirm, yes_option
-from covey.config.utilities.control_characters import one_line
 
 from . import views
 

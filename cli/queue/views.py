@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, TypedDict
 
+from covey.bus.text.control_characters import indented_lines, one_line
+from covey.bus.text.display_units import format_duration, format_quantity
+from covey.bus.text.timestamps import format_time
 from covey.cli.core.output import Block, Fields, Table, format_value, to_json
-from covey.config.utilities.control_characters import indented_lines, one_line
-from covey.config.utilities.display_units import format_duration, format_quantity
-from covey.config.utilities.timestamps import format_time
 
 if TYPE_CHECKING:
     from covey.components.interfaces.queue import JobList, JobSummary, QueueStats

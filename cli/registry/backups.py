@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.bus.text.display_units import format_duration, format_quantity
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.output import Block, Table, print_note, print_warning
 from covey.cli.core.session import Session, print_local_result, run_query
-from covey.config.utilities.display_units import format_duration, format_quantity
 from covey.errors import Ambiguous, BackupDamaged, NoService, NotOnline, Refused
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from covey.cli.core.options import settings
 from covey.cli.core.output import Block, Table, print_note, print_warning, timestamp, write_exactly
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import confirm, yes_option
-from covey.config.utilities.file_modes import make_output_private
+from covey.config.secrets.file_modes import make_output_private
 from covey.errors import ChangedMeanwhile, CoveyError, Denied, KeyNotFound, TooLarge
 
 if TYPE_CHECKING:
@@ -273,7 +273,7 @@ def _has_permanent_value(entry: RegistryEntry | None, value: Any) -> bool:
 
 async def _write_all(session: Session, plan: ImportPlan, data: dict[str, Any], *, may_overwrite_any: bool) -> None:
     from covey.components.interfaces.registry import Comparison, Operation
-    from covey.components.interfaces.registry_keys import pack_value
+    from covey.components.records.registry_keys import pack_value
 
     # The node may move to another cluster during the prompt.
     registry = session.registry(cluster=plan.cluster_id)

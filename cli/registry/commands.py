@@ -13,8 +13,8 @@ from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Block, Fields, Stream, Table, format_cell, to_json, to_plain, truncate, write_exactly
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import yes_option
-from covey.components.client.operations.waiting import TRANSIENT_ERRORS
-from covey.config.utilities.suggestions import closest_match
+from covey.components.operations.waiting import TRANSIENT_ERRORS
+from covey.config.hints.suggestions import closest_match
 from covey.errors import Compacted, CoveyError, KeyNotFound, UsageError
 
 from . import servers

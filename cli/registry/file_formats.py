@@ -16,7 +16,7 @@ from covey.cli.core.file_arguments import input_name, read_input
 from covey.cli.core.output import print_warning
 from covey.cli.core.yaml_output import dump_yaml
 from covey.components.interfaces import registry
-from covey.components.interfaces.registry_keys import USER_PREFIX, check_key, pack_value
+from covey.components.records.registry_keys import USER_PREFIX, check_key, pack_value
 from covey.config.fields.strict_model import StrictModel
 from covey.config.loading.findings import printable, render_findings
 from covey.config.loading.loader import Check, Problem, read_bytes

@@ -3,10 +3,10 @@
 from typing import TYPE_CHECKING, TypedDict
 
 import click
+from covey.bus.text.display_units import format_quantity
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.output import Block
 from covey.cli.core.session import Session, run_query
-from covey.config.utilities.display_units import format_quantity
 from covey.errors import UsageError
 
 if TYPE_CHECKING:

@@ -28,8 +28,8 @@ from covey.cli.core.output import (
 )
 from covey.cli.core.session import Session, command_schema, print_local_result, run_in_session, run_query
 from covey.cli.core.waiting import confirm, yes_option
-from covey.components.client.operations.waiting import TRANSIENT_ERRORS
-from covey.config.utilities.file_modes import make_output_private
+from covey.components.operations.waiting import TRANSIENT_ERRORS
+from covey.config.secrets.file_modes import make_output_private
 from covey.errors import Busy, CoveyError, InvalidFile, NoQuorum, Refused, UsageError
 
 from .backups import read_newest

@@ -11,9 +11,9 @@ from covey.cli.core.node_names import NODE
 from covey.cli.core.output import Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import ignored_wait_option, wait_option
-from covey.components.client.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
-from covey.components.client.operations.node_numbers import node_number
-from covey.components.client.operations.waiting import poll_until
+from covey.components.operations.hazards import IfSafe, guarding, let_force_accept, warn_of_pending_fencings
+from covey.components.operations.node_numbers import node_number
+from covey.components.operations.waiting import poll_until
 
 if TYPE_CHECKING:
     from covey.components.interfaces.dcm import DcmMethods

@@ -5,12 +5,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
+from covey.bus.text.display_units import format_quantity
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.node_names import NODE, require_node
 from covey.cli.core.output import Block, Fields, Table, format_cell, print_note, truncate
 from covey.cli.core.session import Session, run_query
-from covey.components.client.operations.node_numbers import node_number
-from covey.config.utilities.display_units import format_quantity
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, NotFound, from_wire
 
 from .named_nodes import add_names

@@ -10,11 +10,11 @@ import msgspec
 from covey.bus.rpc.calls.fan_out import call_each
 from covey.cli.cluster.sources import expand_dump
 from covey.cli.core.session import Session
-from covey.components.interfaces.declarations import RESOURCES_SECTION
 from covey.components.management.declared.model.references import find_references
 from covey.components.management.declared.model.units import replace_quantities, unit_of
+from covey.components.records.declarations import RESOURCES_SECTION
+from covey.config.hints.suggestions import format_some
 from covey.config.labels import matches
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.controllers.schema.conformance import checked_definition
 from covey.controllers.schema.queries import Row

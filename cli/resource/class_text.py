@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
+from covey.bus.text.display_units import format_duration, format_quantity
 from covey.cli.core.output import Block, Fields, Table, format_cell
-from covey.config.utilities.display_units import format_duration, format_quantity
 
 Entry = dict[str, Any]
 """An attribute, a field or an action as the resource manager describes it."""

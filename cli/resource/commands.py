@@ -12,7 +12,7 @@ from covey.cli.core.options import OUTPUT_FORMATS, GlobalOption, settings
 from covey.cli.core.output import Block, Fields, Stream, Table, format_cell
 from covey.cli.core.session import Session, run_in_session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, Refused, UsageError
 
 from . import actions

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 from covey import config
+from covey.bus.text.display_units import format_duration
 from covey.cli.core.command_types import CommandGroup
 from covey.cli.core.file_arguments import input_name, read_text
 from covey.cli.core.node_names import NODE
@@ -15,8 +16,7 @@ from covey.cli.core.options import DURATION
 from covey.cli.core.output import Block, Fields, Table, fields_of, format_cell, print_warning
 from covey.cli.core.session import Session, print_local_result, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
-from covey.components.client.operations.node_numbers import node_number
-from covey.config.utilities.display_units import format_duration
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, InvalidFile
 
 from .named_nodes import add_names, fetch_names

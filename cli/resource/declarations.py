@@ -5,10 +5,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from covey.bus.text.display_units import format_quantity
 from covey.cli.core.output import format_cell
 from covey.cli.core.session import Session
 from covey.config.fields.unit_conversion import conversion_factor
-from covey.config.utilities.display_units import format_quantity
 from covey.errors import CoveyError
 
 from .unknown_values import value_text

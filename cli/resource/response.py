@@ -8,7 +8,7 @@ from covey.cli.core.node_names import NODE
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
 from covey.cli.core.waiting import confirm_subject, yes_option
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 
 from .condition import define_file, definition_fields
 from .named_nodes import add_names

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from covey.bus.text.display_units import format_duration
 from covey.cli.core.output import format_cell
-from covey.config.utilities.display_units import format_duration
 
 if TYPE_CHECKING:
     from covey.components.interfaces.resources import LocalChange

@@ -20,7 +20,7 @@ STOP_STEP_SECONDS = 5.0
 _CHILD_CODE = """
 import os, signal
 from covey.cli import run
-from covey.config.host.prctl import die_with_parent
+from covey.components.system.prctl import die_with_parent
 die_with_parent(os.getppid(), signal.SIGTERM)
 run()
 """

@@ -41,7 +41,7 @@ def command(file: str, node_file: Path | None, include_output: bool, include_app
     """
     import asyncio
 
-    from covey.config.utilities.atomic_files import write_atomic
+    from covey.config.atomic_files import write_atomic
 
     from .archive import Bundle
     from .collector import Collector

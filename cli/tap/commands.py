@@ -14,7 +14,7 @@ from covey.cli.core.options import DURATION, GlobalOption, settings
 from covey.cli.core.output import Stream, print_note
 from covey.cli.core.session import Session, print_local_result, run_in_session
 from covey.config.fields.quantity_text import parse_bytes, parse_seconds
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.errors import Refused
 
 from .latency import hist

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.options import DURATION
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
-from covey.config.utilities.control_characters import one_line
 from covey.config.utilities.routine import is_long_poll
 
 from .model.routine import long_polls_option

@@ -9,13 +9,13 @@ from difflib import SequenceMatcher
 from typing import Any
 
 from covey.bus.capture.record import CapturedMessage, Record
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.timestamps import format_time
 from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream, truncate
 from covey.cli.core.session import Session
 from covey.config.expressions.expression import format_expression, parse
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.suggestions import format_some
-from covey.config.utilities.timestamps import format_time
+from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError
 
 from .filtering.criteria import Criteria

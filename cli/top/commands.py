@@ -9,7 +9,7 @@ from covey.cli.core.options import DURATION, settings
 from covey.cli.core.output import Stream, print_blocks, print_note
 from covey.cli.core.session import Session, run_in_session
 from covey.cli.tap.model.routine import is_terminal, long_polls_option, routine_option
-from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.config.hints.install_hints import install_hint, requirements_of
 from covey.config.utilities.routine import is_long_poll
 
 from .sampling import LiveSampler, Sample, SampleSource

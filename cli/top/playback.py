@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.bus.text.timestamps import format_time
 from covey.cli.tap.sources.brokers import Histograms
 from covey.cli.tap.sources.recordings import read_messages
-from covey.config.utilities.timestamps import format_time
 
 from .sampling import Reading, Sample, mark_changes, request_rates
 

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
+from covey.bus.text.control_characters import one_line
 from covey.cli.core.output import format_cell
-from covey.config.utilities.control_characters import one_line
 from rich.text import Text
 
 HIGHLIGHT = "bold yellow"

@@ -8,7 +8,7 @@ from covey.cli.core.output import fields_of, print_note, timestamp
 from covey.cli.core.session import Session
 from covey.cli.tap.latency import latency_rows
 from covey.cli.tap.sources.brokers import Histograms, subtract_histograms
-from covey.components.client.operations.waiting import polling
+from covey.components.client.routine_calls import polling
 from covey.config.utilities.routine import is_long_poll
 from covey.errors import CoveyError, Denied
 

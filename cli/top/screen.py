@@ -4,9 +4,9 @@ import signal
 from collections.abc import Sequence
 from typing import Any, ClassVar, Literal
 
+from covey.bus.text.control_characters import one_line
 from covey.cli.bus.links import LOAD_COLUMNS, load_rows
 from covey.cli.core.output import STYLES, truncate
-from covey.config.utilities.control_characters import one_line
 from covey.errors import CoveyError
 from rich.text import Text
 from textual.app import App, ComposeResult

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.display_units import format_duration, format_latency
 from covey.cli.bus.links import load_table
 from covey.cli.core.output import Block, Fields, Table, format_cell
 from covey.components.interfaces.health import describe_state
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.display_units import format_duration, format_latency
 
 from .sampling import Sample
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from covey.config.utilities.file_modes import read_only_mount_hint
-from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.config.host_port import join_host_port, split_host_port
+from covey.config.secrets.file_modes import read_only_mount_hint
 from covey.errors import InvalidFile, UsageError
 
 DEFAULT_PORT = 7480

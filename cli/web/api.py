@@ -8,8 +8,8 @@ import click
 from aiohttp import web
 from covey.cli.core.node_names import require_node
 from covey.cli.core.session import Session
-from covey.components.client.operations.node_numbers import node_number
 from covey.components.interfaces.registry import Consistency
+from covey.components.operations.node_numbers import node_number
 from covey.errors import NotFound, UsageError
 
 from . import traffic

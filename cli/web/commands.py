@@ -8,7 +8,7 @@ from covey.cli.core.command_types import standalone_command
 from covey.cli.core.file_arguments import NamedPath
 from covey.cli.core.options import settings
 from covey.cli.core.output import Stream
-from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.config.hints.install_hints import install_hint, requirements_of
 from covey.errors import CoveyError
 
 from .access import Access, Address, parse_address, read_token

@@ -4,11 +4,11 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.output import truncate
 from covey.cli.core.session import Session
 from covey.cli.registry.commands import value_text
 from covey.components.interfaces.registry import Consistency
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import UsageError
 
 from .words import contains_words

@@ -7,7 +7,7 @@ import click
 from covey.cli.core.options import GlobalOption, Settings
 from covey.cli.core.output import fields_of
 from covey.cli.core.session import DEFERRED_QUERIES_KEY, Query, Session
-from covey.components.client.operations.node_numbers import node_number
+from covey.components.operations.node_numbers import node_number
 from covey.errors import NotFound, UsageError
 from msgspec import Struct
 

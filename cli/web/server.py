@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 from covey.cli.core.options import Settings
 from covey.cli.core.output import print_warning
-from covey.config.utilities.hangup import sighup_reloads
+from covey.components.system.hangup import sighup_reloads
 from covey.errors import CoveyError, Denied, NotFound
 
 from .access import Access, Address

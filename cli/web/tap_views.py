@@ -6,6 +6,7 @@ from typing import Any
 
 from covey.bus.capture.record import Record
 from covey.bus.codec import unpack_body
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream, to_json, truncate
 from covey.cli.tap.model.calls import Call
@@ -14,7 +15,6 @@ from covey.cli.tap.model.open_requests import latency_ms
 from covey.cli.tap.model.work import trace_arguments
 from covey.cli.tap.views.brief import BriefView
 from covey.cli.tap.views.trace import Span, TraceView
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import Malformed
 from msgspec.structs import replace
 

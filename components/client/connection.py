@@ -13,7 +13,7 @@ from covey.bus.rpc.binding import ClusterBinding
 from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client, opened
 from covey.bus.rpc.local_endpoint import endpoint_of, find_endpoint
 from covey.bus.rpc.middleware import Middleware
-from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.records.registry_keys import LOCKS_PREFIX
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 
@@ -30,10 +30,10 @@ from .registry.api import Registry
 from .resources import Resources
 
 if TYPE_CHECKING:
+    from covey.components.operations.cluster import Cluster
+    from covey.components.operations.nodes import Nodes
     from pydantic import BaseModel
 
-    from .operations.cluster import Cluster
-    from .operations.nodes import Nodes
     from .queues.api import Queue
     from .queues.events import EventProducer
 
@@ -68,14 +68,14 @@ class Connection(Client):
     @property
     def cluster(self) -> "Cluster":  # noqa: UP037
         """The cluster's status and settings."""
-        from .operations.cluster import Cluster  # This would slow down the start of every program.
+        from covey.components.operations.cluster import Cluster  # This would slow down the start of every program.
 
         return Cluster(self._never_waiting)
 
     @property
     def nodes(self) -> "Nodes":  # noqa: UP037
         """The maintenance of the cluster's nodes."""
-        from .operations.nodes import Nodes  # This would slow down the start of every program.
+        from covey.components.operations.nodes import Nodes  # This would slow down the start of every program.
 
         return Nodes(self._never_waiting)
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from covey.bus.rpc import component_context
 from covey.components.interfaces.dcm import call_dcm
-from covey.config.utilities.plugin_data import make_data_directory
 from covey.errors import CoveyError, UsageError
+from covey.plugins.plugin_data import make_data_directory
 
 from .connection import Connection
 from .grant_cache import GrantCache

@@ -14,7 +14,7 @@ from covey.components.interfaces.failover import (
     ServiceRecords,
     State,
 )
-from covey.components.interfaces.label_states import LABEL_PREFIXES, read_label_states
+from covey.components.records.label_states import LABEL_PREFIXES, read_label_states
 
 from .registry.listing import read_prefix
 

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
-from covey.bus import models, unset_fields
 from covey.bus.annotations import evaluate_annotation, explaining_unresolved
-from covey.bus.arrays.decoding import decode_typed, make_decoder
 from covey.bus.codec import DECODE_ERRORS, encode_with_secrets
-from covey.bus.pydantic_types import has_models, read_default
-from covey.bus.result_types import find_limiter
 from covey.bus.rpc.services.method_schemas import read_result_type
 from covey.bus.rpc.services.service import annotated_function, unbound_parameters
+from covey.bus.values import models, unset_fields
+from covey.bus.values.arrays.decoding import decode_typed, make_decoder
+from covey.bus.values.pydantic_types import has_models, read_default
+from covey.bus.values.result_types import find_limiter
 from covey.errors import BadArguments
 
 

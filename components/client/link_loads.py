@@ -5,7 +5,7 @@ import asyncio
 from covey.bus.counters import LinkLoad
 from covey.bus.rpc.typed.interface import Caller
 from covey.bus.server.interface import call_broker
-from covey.config.utilities.display_units import format_quantity
+from covey.bus.text.display_units import format_quantity
 from covey.errors import CoveyError
 from msgspec.structs import replace
 

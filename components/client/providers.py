@@ -7,7 +7,7 @@ from contextvars import Context
 
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError
 
 SEARCH_TIMEOUT_SECONDS = 1.0

@@ -8,7 +8,7 @@ from covey.components.interfaces.queue import PREFIX, SERVICE, explain_plugin_fa
 from covey.components.interfaces.registry import call_registry
 from covey.errors import NoQuorum, QueuesDown, Refused
 
-from .operations.waiting import polling
+from .routine_calls import polling
 
 START_WAIT_SECONDS = 10.0
 

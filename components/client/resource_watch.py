@@ -16,8 +16,8 @@ import msgspec
 from covey.bus.rpc.calls.long_polls import PollingIterator
 from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.interfaces.resources import LocalChange, LocalChanges, call_resources
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.errors import CoveyError, Denied, ResourceNotFound, UnknownNode, UsageError
 
 from .registry.watch import RegistryChange, RegistryWatch

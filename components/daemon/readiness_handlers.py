@@ -4,12 +4,12 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.services.withheld import WITHHELD, may_see_data
 from covey.components.client.failover_readiness import read_failover_obstacles
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
 from covey.components.interfaces.plugins import PluginObstacle, PluginRow
 from covey.components.interfaces.resources import call_resources
-from covey.components.interfaces.withheld import WITHHELD, may_see_data
 
 from .hosting.host import ComponentHost
 

@@ -1,4 +1,4 @@
-"""Restarts the daemon on request. The caller makes that safe: see `client/operations/restart.py`.
+"""Restarts the daemon on request. The caller makes that safe: see `operations/restart.py`.
 
 Under systemd, the unit is restarted. Otherwise the supervisor stops the node and replaces itself with a new daemon.
 """
@@ -15,8 +15,8 @@ from covey.bus.rpc.services.service import Request, verb
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.node.spawner import RestartingSpawner
 from covey.components.dcm.node.state import new_id
-from covey.config.host.systemd import RESTART_PROPERTIES, check_restartable, show_own_unit, systemctl
-from covey.config.utilities.install_hints import covey_command
+from covey.components.system.systemd import RESTART_PROPERTIES, check_restartable, show_own_unit, systemctl
+from covey.config.hints.install_hints import covey_command
 from covey.errors import Refused
 
 SYSTEMCTL_TIMEOUT_SECONDS = 10.0

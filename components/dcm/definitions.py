@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 from covey.components.interfaces.nodes import ClusterDefinition as ClusterDefinition  # noqa: PLC0414
 from covey.components.interfaces.nodes import NodeDefinition as NodeDefinition  # noqa: PLC0414
-from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.config.host_port import join_host_port, split_host_port
 from covey.errors import NotFound, UsageError
 
 _NAME_PATTERN = re.compile(r"(?!\d+$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")

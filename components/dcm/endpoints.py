@@ -5,7 +5,7 @@ In mode curve, trusted nodes call the peer port and all others the join port (pe
 
 from collections.abc import Iterable
 
-from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.config.host_port import join_host_port, split_host_port
 
 from .definitions import NodeDefinition, NodeTable, ServerList
 

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import msgspec
 from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
-from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.records.registry_keys import NODES_PREFIX
 
 from .definitions import NodeDefinition, to_builtins
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from covey import errors
 from covey.bus.machine import Asked, Effect, Reply
-from covey.bus.nesting import PORTABLE_DEPTH, measure
+from covey.bus.values.nesting import PORTABLE_DEPTH, measure
 from covey.components.interfaces.groups import GroupDetails, GroupSummary
 
 from .fast_sender import FastSender

@@ -16,12 +16,12 @@ from urllib.parse import unquote
 import msgspec
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.components.records.label_states import LabelState
 from covey.config.labels import format_labels, matches
-from covey.config.utilities.procfs import read_host_boot_id
+from covey.controllers.host.procfs import read_host_boot_id
 from msgspec import UNSET
 
 from .hold import ServiceStep
-from .label_states import LabelState
 from .shutdown import Remainder
 
 # Versions

@@ -4,7 +4,7 @@ from typing import Annotated, Literal, Protocol, Self
 
 import msgspec
 from covey.bus.rpc.typed.results import Maybe, Number, Result, Time, one_of
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError
 
 from .health import Finding, NodeStatus

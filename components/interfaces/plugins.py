@@ -3,13 +3,13 @@
 from typing import Annotated, Any, Protocol
 
 from covey.bus.rpc.component_context import ComponentMethods
+from covey.bus.rpc.services.withheld import withhold
 from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
 from covey.plugins.log_handlers import Level
 from msgspec import UNSET, field
 from msgspec.structs import replace
 
 from .resources import ActorStatus
-from .withheld import withhold
 
 PluginState = Annotated[str, one_of("found", "running", "blocked", "failed", "shadowed", "incompatible")]
 

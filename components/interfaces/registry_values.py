@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-from covey.bus import models
 from covey.bus.codec import DECODE_ERRORS
+from covey.bus.values import models
 from covey.errors import Malformed
 
 _BOOLEAN_WORDS = {

@@ -1,5 +1,6 @@
 """Builds the results of the liveness service from the state machine's state."""
 
+from covey.bus.text.timestamps import format_time
 from covey.components.interfaces.liveness import (
     CurrentView,
     LivenessStatus,
@@ -8,7 +9,6 @@ from covey.components.interfaces.liveness import (
     ViewLeader,
     ViewMember,
 )
-from covey.config.utilities.timestamps import format_time
 
 from .failure_detector import FailureDetector
 from .topology import Networks

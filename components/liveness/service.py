@@ -22,6 +22,7 @@ from covey.bus.rpc.services.service import Request, verb
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.rpc.typed.interface import OneWay, ping
 from covey.bus.server.interface import call_broker
+from covey.bus.text.node_names import NodeNames
 from covey.bus.transport.prefix_table import Prefixes
 from covey.components.interfaces.failover import GUARD_DIRECTORY, started_services
 from covey.components.interfaces.liveness import (
@@ -35,7 +36,6 @@ from covey.components.interfaces.liveness import (
 from covey.components.interfaces.registry import call_registry
 from covey.components.registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from covey.components.registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
-from covey.config.utilities.node_names import NodeNames
 from covey.errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout
 from msgspec import UNSET
 from msgspec.structs import replace

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import covey
 import msgspec
-from covey.bus.secret_values import SECRET_HEADER, secret_headers
+from covey.bus.values.secret_values import SECRET_HEADER, secret_headers
 from covey.components.interfaces.queue import DURABLE_HEADER
 
 from .dispatcher import Dispatcher

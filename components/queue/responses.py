@@ -3,9 +3,9 @@
 from collections import OrderedDict
 
 import covey
-from covey.bus import unset_fields
 from covey.bus.codec import decode_body
-from covey.bus.secret_values import SECRET_HEADER, hide_marked
+from covey.bus.values import unset_fields
+from covey.bus.values.secret_values import SECRET_HEADER, hide_marked
 from covey.components.client.queues.bodies import INVALID_BODY, MAX_MARKED_BYTES
 from covey.components.interfaces.queue import NO_BODY, Assignment, JobDefaults, JobDetails, JobKey, JobStatus
 from msgspec import UNSET, Raw

@@ -3,8 +3,8 @@
 import time
 
 import msgspec
-from covey.bus import models
 from covey.bus.rpc.services.service import Request
+from covey.bus.values import models
 from covey.components.client.queues.bodies import compress, read_size
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult

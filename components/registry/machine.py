@@ -16,7 +16,7 @@ from typing import Any
 from covey.bus.machine import Abandoned, Asked, Effect, Message, Persisted, Received, Reply, Send
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.interfaces.registry import Phase, TransferResult, WatchResult
-from covey.components.interfaces.registry_keys import check_prefixes
+from covey.components.records.registry_keys import check_prefixes
 from covey.errors import (
     CoveyError,
     NoQuorum,

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from covey.bus import models
 from covey.bus.counters import LinkLoad, TrafficCounters
 from covey.bus.messages import Role
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
@@ -18,6 +17,7 @@ from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.rpc.services.service import Request, Requests, Seconds, verb
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.typed.results import Maybe
+from covey.bus.values import models
 from covey.bus.wall_clock import current_timestamp
 from covey.components.client.queues.bodies import MAX_STORING_BYTES, MAX_WAITING_BYTES, count_body_bytes
 from covey.components.interfaces.hold import Hold
@@ -43,8 +43,8 @@ from covey.components.interfaces.registry import (
     WatchResult,
     WriteResult,
 )
-from covey.components.interfaces.registry_keys import check_key, check_user_keys, pack_value
 from covey.components.queue.job_keys import JobUsage
+from covey.components.records.registry_keys import check_key, check_user_keys, pack_value
 from covey.errors import BadArguments, CoveyError, Denied, QuotaExceeded, ReservedKey
 from msgspec import UNSET
 from msgspec.structs import replace

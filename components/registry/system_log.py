@@ -8,7 +8,7 @@ from covey.bus.rpc.client import Client
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.registry import RegistryEntry, call_registry
-from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.errors import ConnectionLost, CoveyError, Overloaded, ServiceDied, Timeout, Unreachable
 
 from .messages import AppendSystem, Leading, ReadSystem, SystemAppended, SystemRead, SystemRefused

@@ -10,10 +10,10 @@ from covey.bus.rpc.calls.large_results import LargeResults
 from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.rpc.driver import Background
 from covey.bus.rpc.timing.retry_delay import jittered
+from covey.bus.text.timestamps import format_time
 from covey.components.client.trusted_clock import TrustedClock
 from covey.components.interfaces.health import Finding
 from covey.components.sections.plan import Planner
-from covey.config.utilities.timestamps import format_time
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.queries import AssignedResources
 from covey.plugins import debugger

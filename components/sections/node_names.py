@@ -11,8 +11,8 @@ from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
+from covey.config.hints.suggestions import format_some
 from covey.config.labels import NO_NODE, matches
-from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
 
 from .plan import ClusterFile

@@ -13,7 +13,7 @@ from covey.components.client.context import ComponentContext
 from covey.components.client.features import require_feature
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change, Effect, Origin
-from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.config.loading.findings import Finding, Problem
 from covey.controllers.schema.key_notation import names_resource
 from covey.errors import Refused

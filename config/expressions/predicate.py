@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
 from covey.config.fields.unit_conversion import accepted_units, conversion_factor, written_factor
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.errors import BadExpression
 
 from . import evaluators as ev

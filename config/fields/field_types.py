@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Annotated, Any
 from uuid import NAMESPACE_OID, uuid5
 
-from covey.config.host.adapter_selection import AUTO
+from covey.config.adapter_selection import AUTO
 from covey.config.loading.error_messages import as_yaml, closest_repair, suggestion_hint, validation_error
 from covey.config.loading.findings import quoted
 from covey.config.loading.fixes import DROP, Repair
 from covey.config.loading.yaml_scalars import SHELL_VARIABLE, shell_variable_text
-from covey.config.utilities.file_modes import is_exposed, read_obstacle, read_only_mount_hint, source_of
-from covey.config.utilities.known_secrets import REDACTED, remember_secret
+from covey.config.secrets.file_modes import is_exposed, read_obstacle, read_only_mount_hint, source_of
+from covey.config.secrets.known_secrets import REDACTED, remember_secret
 from pydantic import AfterValidator, BeforeValidator, SecretStr, ValidationInfo, WithJsonSchema
 
 from .names import MAX_SOCKET_PATH_BYTES, NAME_PATTERN, id_problem, name_problem, suggest_valid_name

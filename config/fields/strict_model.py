@@ -1,6 +1,6 @@
 """The base class of the sections of configuration files."""
 
-from covey.config.utilities.broken_packages import keep_pydantic_usable
+from covey.config.hints.broken_packages import keep_pydantic_usable
 from pydantic import BaseModel, ConfigDict
 
 keep_pydantic_usable()

@@ -4,8 +4,8 @@ import datetime
 import re
 from typing import NamedTuple
 
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import quoted
-from covey.config.utilities.suggestions import closest_match
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _TIME = r"([01]\d|2[0-3]):([0-5]\d)"

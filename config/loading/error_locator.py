@@ -6,7 +6,7 @@ best-matching branches of a union are reported.
 
 from typing import Literal, NamedTuple, get_args, get_origin
 
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, get_args
 
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.suggestions import closest_match, ranked_matches
+from covey.config.hints.suggestions import closest_match, ranked_matches
+from covey.config.secrets.known_secrets import scrub
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_core.core_schema import ErrorType

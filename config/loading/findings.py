@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
-from covey.config.utilities.secret_text import shows_secret
+from covey.config.secrets.secret_text import shows_secret
 
 from .fixes import BREAKS, Fix, Repair, Span, edit
 

@@ -15,7 +15,7 @@ from pathlib import Path as FilePath
 from typing import Any, BinaryIO
 
 from covey import errors
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 

@@ -5,7 +5,7 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 import pydantic
-from covey.config.utilities.broken_packages import keep_pydantic_usable
+from covey.config.hints.broken_packages import keep_pydantic_usable
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol, Self, SupportsFloat, SupportsIndex
 
 from covey.bus.annotations import list_class_members
-from covey.config.utilities.plugin_data import make_data_directory
 from covey.errors import Failed, Retry, Unsupported
+from covey.plugins.plugin_data import make_data_directory
 
 GROUP = "covey.controllers"
 """The entry point group for controllers."""

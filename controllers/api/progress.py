@@ -8,7 +8,7 @@ import time
 from typing import SupportsFloat, SupportsIndex
 
 from covey.bus.rpc.services.control import Control, current
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 
 __all__ = ["Control", "cancelled", "current", "progress"]
 

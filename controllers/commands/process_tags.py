@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
-from covey.config.host.cgroups import delegated_cgroup
+from covey.controllers.host.cgroups import delegated_cgroup
 
 TAG_VARIABLE = "COVEY_PROCESS_TAG"
 

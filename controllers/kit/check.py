@@ -4,8 +4,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import Finding, render_findings, sort_findings
-from covey.config.utilities.suggestions import closest_match
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.description import Description
 from covey.errors import InvalidFile, NotFound

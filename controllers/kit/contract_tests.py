@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from covey.bus.polling import Poll
 from covey.bus.virtual_clock import run_in_real_time
-from covey.config.utilities.polling import Poll
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.api.base import Controller, Node
 from covey.controllers.runtime.binding import BoundController, bind

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import Finding
-from covey.config.utilities.suggestions import closest_match
 from covey.plugins.manager import HOOK_NAMES
 
 from .source_analysis import ControllerCode, Function, Method, Module, Symbol, last_name, own_nodes

@@ -11,8 +11,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import Finding, Position, Source
-from covey.config.utilities.suggestions import closest_match
 from covey.controllers.api.base import GROUP
 from covey.controllers.schema.field_reader import as_list, as_mapping
 

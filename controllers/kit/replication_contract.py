@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+from covey.bus.polling import Poll
 from covey.bus.virtual_clock import run_in_real_time
-from covey.config.utilities.polling import Poll
 from covey.controllers.api.base import Node
 from covey.controllers.api.replication import InstanceStatus, Primary, PrimarySettings
 from covey.controllers.runtime.binding import BoundController

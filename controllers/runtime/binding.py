@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.annotations import read_parameters
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.controllers.api.abilities import Previewable, Restorable
 from covey.controllers.api.base import Controller, find_action_methods
 from covey.controllers.api.replication import Replicable

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, Seconds, verb
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
 from covey.controllers.api.base import MAX_RESOURCES, Controller, Resource
 from covey.controllers.api.partial_discovery import Undiscovered

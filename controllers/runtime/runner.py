@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from covey.bus.backoff import backoff
 from covey.bus.rpc.component_context import ComponentContext, Local
 from covey.bus.rpc.typed.interface import OneWay
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.base import GROUP, Controller, Node
 from covey.controllers.schema.description import description_files, load_builtin_description
 from covey.controllers.schema.queries import Progress, query_resources

@@ -12,7 +12,7 @@ from covey.bus.annotations import read_parameters
 from covey.bus.backoff import backoff
 from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.bus.threads import thread_policy
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.progress import Control, current
 from covey.controllers.api.reporter import Reporter, Reports, TaskRun
 from covey.errors import CoveyError

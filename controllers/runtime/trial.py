@@ -18,7 +18,7 @@ from covey.config.cluster_file import Sections
 from covey.config.fields.field_types import ANY_HOST
 from covey.config.loading.findings import Finding, Severity
 from covey.config.node import AnyOptions, ControllerSettings, OptionsOf, option_checks
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.base import GROUP, Member, Node, Resource
 from covey.controllers.schema.classes import ClassDescription, to_wire
 from covey.controllers.schema.code_values import attributes_for_code

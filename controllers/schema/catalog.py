@@ -6,7 +6,7 @@ a description is not trusted.
 
 from collections.abc import Iterable
 
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.errors import CycleError, PluginError, ResourceNotFound
 
 from .classes import ClassDescription

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 
 from .classes import STRUCTURED, Action, ClassDescription, Field
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from covey.config.utilities.known_secrets import REDACTED, scrub
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
+from covey.config.secrets.known_secrets import REDACTED, scrub
 from covey.errors import BadAttribute, ResourceNotFound
 
 from .classes import Action, Attribute, ClassDescription, Field

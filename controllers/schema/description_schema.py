@@ -6,10 +6,10 @@ from typing import Annotated, Any, Literal
 
 from covey.config.fields.quantities import Duration, between
 from covey.config.fields.strict_model import StrictModel
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.error_messages import closest_repair, suggestion_hint, validation_error
 from covey.config.loading.findings import quoted
 from covey.config.loading.fixes import Repair
-from covey.config.utilities.suggestions import closest_match
 from pydantic import AfterValidator, BeforeValidator, PlainSerializer, WithJsonSchema
 from pydantic import Field as Setting
 

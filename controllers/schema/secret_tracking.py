@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from covey.config.utilities.known_secrets import Source, remember_secret, scrub
+from covey.config.secrets.known_secrets import Source, remember_secret, scrub
 
 from .classes import Action, Field
 from .sensitive_values import redact_value, secrets_in

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.text_diff import differing_excerpts
+from covey.bus.text.text_diff import differing_excerpts
+from covey.config.secrets.known_secrets import scrub
 
 from .values import format_value
 

@@ -17,13 +17,13 @@ from decimal import Decimal
 from numbers import Rational
 from typing import Any, SupportsFloat
 
+from covey.bus.text.timestamps import format_time
 from covey.config.fields.quantity_text import parse_bytes, parse_seconds
 from covey.config.fields.unit_conversion import accepted_units, conversion_factor
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.yaml_scalars import BOOLEANS, octal_warning
-from covey.config.utilities.known_secrets import REDACTED, scrub
-from covey.config.utilities.secret_text import hide_private_keys
-from covey.config.utilities.suggestions import closest_match
-from covey.config.utilities.timestamps import format_time
+from covey.config.secrets.known_secrets import REDACTED, scrub
+from covey.config.secrets.secret_text import hide_private_keys
 
 from .classes import NUMERIC, STRUCTURED, Field
 from .content import FOUND_PREFIX, is_content_reference

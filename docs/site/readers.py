@@ -41,10 +41,10 @@ READERS = (
             RunningJob cancelled Registry Lock Lease Request verb Role headers Middleware Message to_seconds
         """,
         modules="""
-            apps.* bus.messages bus.models bus.rpc.client bus.rpc.services.* bus.rpc.typed.*
+            apps.* bus.messages bus.values.models bus.rpc.client bus.rpc.services.* bus.rpc.typed.*
             components.client.blocking.* components.client.groups components.client.handler_signature
-            components.client.event_failures
-            components.client.locks.* components.client.operations.* components.client.queues.*
+            components.client.event_failures components.client.routine_calls
+            components.client.locks.* components.operations.* components.client.queues.*
             components.client.registry.* components.client.resource* components.daemon.process.systemd_notify
             components.interfaces.cluster_file components.interfaces.groups components.interfaces.health
             components.interfaces.nodes components.interfaces.queue components.interfaces.registry
@@ -60,7 +60,8 @@ READERS = (
         """,
         modules="""
             controllers.api.abilities controllers.api.base controllers.api.escaping controllers.api.partial_discovery
-            controllers.commands.* controllers.runtime.lifecycle controllers.schema.* config.utilities.*
+            controllers.commands.* controllers.runtime.lifecycle controllers.schema.* controllers.host.*
+            bus.text.* config.atomic_files config.hints.* config.secrets.*
         """,
     ),
     Reader(
@@ -82,7 +83,7 @@ READERS = (
         first="Component hookimpl ComponentContext RegistryMirror TrustedClock Section SectionDraft Finding",
         modules="""
             bus.backoff bus.lease_clock bus.rpc.component_context bus.rpc.timing.* bus.server.* bus.wall_clock
-            components.client.code_watch components.client.features components.interfaces.limits
+            components.daemon.hosting.code_watch components.client.features components.policy.limits
             components.sections.* config.fields.*
             config.loading.* controllers.runtime.standalone_resources plugins.*
         """,

@@ -428,7 +428,7 @@ def test_the_app_stops_when_its_reloader_is_killed(node: Node, program: Program)
 
 def test_a_hung_method_and_a_dead_task_are_located_and_the_app_restarts(node: Node, program: Program) -> None:
     program.write("""
-from covey.components.client import code_watch
+from covey.components.daemon.hosting import code_watch
 code_watch.GIVE_UP_SECONDS = 0
 
 async def poll():
@@ -467,7 +467,7 @@ def test_an_app_whose_loop_stays_blocked_exits_with_its_subprocess(
     program.write(f"""
 import subprocess
 from covey.apps import process
-from covey.components.client import code_watch
+from covey.components.daemon.hosting import code_watch
 code_watch.CHECK_SECONDS = 0.05
 process.{"LEFTOVER_SECONDS" if is_signalled else "MAX_BLOCKED_SECONDS"} = 1
 

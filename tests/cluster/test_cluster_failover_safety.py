@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from covey.config.host.cgroups import delegated_cgroup
+from covey.controllers.host.cgroups import delegated_cgroup
 from support.failover.flags import (
     CLASS,
     Flags,

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
-from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.components.records.registry_keys import SERVERS_KEY
 from covey.components.registry.state import records
 from covey.components.registry.state.store import Image, Store
 from fuzz.harness import pack, released_files, unpack

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(
 
 SCAN_PROGRAM = """
 import json, sys
-from covey.config.host.host_addresses import scan_addresses
+from covey.components.system.host_addresses import scan_addresses
 print(json.dumps([scan_addresses(adapters).present for adapters in json.loads(sys.argv[1])]))
 """
 

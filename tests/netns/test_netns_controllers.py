@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(not can_build_network(), reason="needs root, ip(
 CONTROLLER_PROGRAM = """
 import json, subprocess, sys
 from covey.components.management.diagnostics.doctor.probes import interface_mtus
-from covey.config.host.host_addresses import own_addresses
+from covey.components.system.host_addresses import own_addresses
 from covey.controllers.builtin.adapter import Adapter
 from covey.controllers.api.base import Node, Resource
 from covey.controllers.builtin.filesystem import FileSystem

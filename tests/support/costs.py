@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from covey.config.host.cgroups import delegated_cgroup
+from covey.controllers.host.cgroups import delegated_cgroup
 
 PRINTED_TESTS = 15
 

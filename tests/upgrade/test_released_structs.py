@@ -58,7 +58,7 @@ def read_structs(release: str) -> dict[str, list[str]]:
 RELEASED = {release: read_structs(release) for release in since(V0_2)}
 PACKAGES = sorted({(release, package_of(name)) for release, structs in RELEASED.items() for name in structs})
 
-SHARED_PACKAGES = ("components.interfaces",)
+SHARED_PACKAGES = ("components.interfaces", "components.records")
 """Where a component's struct may have moved to."""
 
 MOVED = {

@@ -4,8 +4,8 @@ from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any
 
-from covey.bus import models, unset_fields
-from covey.bus.pydantic_types import has_models
+from covey.bus.values import models, unset_fields
+from covey.bus.values.pydantic_types import has_models
 
 
 class KeptReply:

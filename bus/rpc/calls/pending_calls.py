@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 from covey.bus import codec
-from covey.bus.arrays.packing import decode_plain, unpack_extension
 from covey.bus.messages import Envelope, Kind
 from covey.bus.rpc.timing.deadlines import Deadlines
+from covey.bus.values.arrays.packing import decode_plain, unpack_extension
 from covey.errors import ConnectionLost, CoveyError, Malformed, Overloaded
 
 from .kept_replies import KeptReply, current_keeper

@@ -18,8 +18,7 @@ from itertools import chain, repeat
 from typing import Any
 
 import msgspec
-from covey.bus import codec, models, unset_fields
-from covey.bus.arrays.packing import unpack_extension
+from covey.bus import codec
 from covey.bus.headers import decoded_size
 from covey.bus.messages import (
     ALL_NODES,
@@ -41,6 +40,8 @@ from covey.bus.messages import (
 from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders
 from covey.bus.rpc.middleware import Message, Middleware, Wrapping
 from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.values import models, unset_fields
+from covey.bus.values.arrays.packing import unpack_extension
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
 

@@ -7,10 +7,10 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
 import msgspec
-from covey.bus import models
 from covey.bus.annotations import evaluate_annotation
-from covey.bus.pydantic_types import list_members, list_parts
-from covey.bus.type_schemas import Mode, describe_type, describe_with_pydantic
+from covey.bus.values import models
+from covey.bus.values.pydantic_types import list_members, list_parts
+from covey.bus.values.type_schemas import Mode, describe_type, describe_with_pydantic
 from covey.errors import CoveyError, UsageError
 
 

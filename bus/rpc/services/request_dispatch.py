@@ -24,9 +24,9 @@ from covey.bus.rpc.calls.summed_log import SummedLog
 from covey.bus.rpc.header_context import NO_HEADERS, current_headers
 from covey.bus.rpc.middleware import Message, Wrapping
 from covey.bus.rpc.timing.deadlines import Deadlines
-from covey.bus.secret_values import remember_marked
 from covey.bus.streams import PROVIDER_PREFIX
 from covey.bus.transport.priorities import is_for_user, serves_cluster, without_user_label
+from covey.bus.values.secret_values import remember_marked
 from covey.errors import (
     Cancelled,
     CoveyError,

@@ -15,17 +15,17 @@ from types import FunctionType, MethodType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Protocol, Union, get_args, get_origin
 
 import msgspec
-from covey.bus import models, unset_fields
 from covey.bus.annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
-from covey.bus.arrays.decoding import decode_typed, make_decoder
-from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import DECODE_ERRORS, check_body, split_items
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
-from covey.bus.pydantic_types import has_models, has_secrets, read_default
-from covey.bus.result_types import find_limiter
 from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from covey.bus.rpc.middleware import Middleware
 from covey.bus.streams import START_SUFFIX
+from covey.bus.values import models, unset_fields
+from covey.bus.values.arrays.decoding import decode_typed, make_decoder
+from covey.bus.values.arrays.packing import decode_plain
+from covey.bus.values.pydantic_types import has_models, has_secrets, read_default
+from covey.bus.values.result_types import find_limiter
 from covey.errors import BadArguments, CoveyError, Denied, Malformed, NoVerb, UsageError, WrongCluster
 
 from .execution import take_slot

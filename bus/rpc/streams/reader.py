@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any, Self
 
 import msgspec
-from covey.bus import models
-from covey.bus.pydantic_types import has_models
 from covey.bus.rpc.calls.kept_replies import KeptReply
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.services.execution import remaining_seconds, wait_within_deadline
 from covey.bus.streams import CLOSE, PULL, RENEW, SILENCE_SECONDS, START_SUFFIX, Started
+from covey.bus.values import models
+from covey.bus.values.pydantic_types import has_models
 from covey.errors import Cancelled, ConnectionLost, CoveyError, NoVerb, Timeout, Unreachable, UsageError, not_run
 
 RENEW_SECONDS = 3.0

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 from covey.bus import codec
 from covey.bus.messages import Kind
-from covey.config.utilities.atomic_files import write_all, write_atomic
+from covey.config.atomic_files import write_all, write_atomic
 from covey.errors import CoveyError, Malformed
 
 from .retained import RetainedEvents

@@ -11,12 +11,13 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
-from covey.bus import codec, json_forms
-from covey.bus.arrays.packing import decode_as_lists
+from covey.bus import codec
 from covey.bus.headers import check_headers
 from covey.bus.messages import HELLO, MAX_NAME_LENGTH, MAX_TIMEOUT_SECONDS, READ, WELCOME, Envelope, Hello, Kind
 from covey.bus.rpc.calls.batching import MAX_TOPICS
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
+from covey.bus.values import json_forms
+from covey.bus.values.arrays.packing import decode_as_lists
 from covey.errors import CoveyError, Malformed, Overloaded, Timeout, TooLarge, UsageError, not_run
 
 log = logging.getLogger(__name__)

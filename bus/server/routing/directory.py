@@ -17,8 +17,8 @@ from covey.bus.peers.endpoints import (
     LocalClient,
 )
 from covey.bus.streams import PROVIDER_PREFIX
+from covey.bus.text.node_names import NodeFormatter
 from covey.bus.transport.traffic import BULK, service_of
-from covey.config.utilities.node_names import NodeFormatter
 from covey.errors import (
     NoService,
     ServiceDied,

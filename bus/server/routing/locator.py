@@ -20,7 +20,7 @@ from covey.bus import codec
 from covey.bus.headers import decoded_size
 from covey.bus.messages import ROLE_SHARES, Envelope, Kind, Role
 from covey.bus.peers.endpoints import Connection, Endpoint, LocalClient, Output, Pending
-from covey.config.utilities.node_names import NodeFormatter
+from covey.bus.text.node_names import NodeFormatter
 from covey.errors import CoveyError, Malformed, NoService, Overloaded
 
 from .jobs import JobKey

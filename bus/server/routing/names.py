@@ -12,7 +12,7 @@ from pathlib import Path
 from covey.bus.messages import MAX_CLIENTS, MAX_SERVICES, ROLE_SHARES, Hello, Role
 from covey.bus.peers.endpoints import LocalClient
 from covey.bus.server.grants import Grants
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.errors import Denied, NameTaken, Overloaded, UsageError
 
 SERVICE_NAME = re.compile(r"[a-z][a-z0-9_.:-]{0,62}\Z")

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.capture.record import Record
+from covey.bus.text.trace_ids import is_short_trace_id, short_trace_id
 from covey.cli.core.output import to_plain
 from covey.cli.tap.model.calls import Call
 from covey.cli.tap.model.entries import Entry
@@ -21,7 +22,6 @@ from covey.cli.tap.model.payload import decode_payload
 from covey.cli.tap.model.shown_names import ShownNames
 from covey.config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
 from covey.config.expressions.predicate import FieldType, compile_predicate, sql_to_shell_pattern
-from covey.config.utilities.trace_ids import is_short_trace_id, short_trace_id
 from covey.errors import Malformed
 
 from .filters import BODY, CLIENT_FIELDS, OUTCOME

@@ -18,8 +18,8 @@ from covey.config.expressions.expression import (
     quote,
 )
 from covey.config.expressions.predicate import FieldType, Predicate, compile_predicate
+from covey.config.hints.suggestions import closest_match
 from covey.config.utilities.routine import BUILT_IN
-from covey.config.utilities.suggestions import closest_match
 from covey.errors import BadExpression
 
 BODY = "body"

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from covey.bus.capture.record import Record
-from covey.config.utilities.node_names import NodeFormatter
-from covey.config.utilities.timestamps import format_time
-from covey.config.utilities.trace_ids import short_trace_id
+from covey.bus.text.node_names import NodeFormatter
+from covey.bus.text.timestamps import format_time
+from covey.bus.text.trace_ids import short_trace_id
 
 from .calls import Call, reports_failed_event
 from .jobs import JobStep, find_time

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
-from covey.bus.arrays.packing import decode_as_layouts
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body
+from covey.bus.values.arrays.packing import decode_as_layouts
 from covey.components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
 from covey.errors import Malformed, NotFound
 

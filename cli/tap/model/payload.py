@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.display_units import format_quantity
+from covey.bus.text.node_names import NodeFormatter, node_in_address
 from covey.cli.core.output import binary_field, format_cell, to_plain
 from covey.config.expressions.expression import quote
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.display_units import format_quantity
-from covey.config.utilities.node_names import NodeFormatter, node_in_address
 from covey.errors import Malformed
 
 from .open_requests import request_key
@@ -214,7 +214,7 @@ class _Formatter:
 def decode_payload(record: Record) -> Any:
     """Return the body of a message as it is shown; raises Malformed or RecursionError."""
     from covey.bus import codec
-    from covey.bus.arrays.packing import decode_as_layouts
+    from covey.bus.values.arrays.packing import decode_as_layouts
 
     return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed, decode_as_layouts))
 
@@ -256,7 +256,7 @@ def _format_value(value: Any, description: Mapping[str, Any] | None) -> str:
 def _decode_nested(body: Any) -> Any:
     """Decode a nested encoded message: either the whole body or its `body` field."""
     from covey.bus import codec
-    from covey.bus.arrays.packing import decode_as_layouts
+    from covey.bus.values.arrays.packing import decode_as_layouts
 
     packed = body.get("body") if isinstance(body, dict) else body
     if not isinstance(packed, bytes):

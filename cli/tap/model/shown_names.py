@@ -5,8 +5,8 @@ id in four characters. Whatever a line shows must select that line, so a filter 
 """
 
 from covey.bus.capture.record import Record
-from covey.config.utilities.node_names import NodeFormatter
-from covey.config.utilities.trace_ids import short_trace_id
+from covey.bus.text.node_names import NodeFormatter
+from covey.bus.text.trace_ids import short_trace_id
 
 from .processes import Processes
 

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.session import Session
-from covey.components.client.operations.node_numbers import node_number
-from covey.config.utilities.node_names import NodeFormatter
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from covey.cli.core.output import print_error
 from covey.cli.core.session import OUTAGES, Session
 from covey.cli.tap.views.summary import format_count
 from covey.cli.tap.views.view import Gap, View, fetch_status
-from covey.components.client.operations.node_numbers import node_number
-from covey.components.client.operations.waiting import polling
+from covey.components.client.routine_calls import polling
+from covey.components.operations.node_numbers import node_number
 from covey.errors import CoveyError, Denied, NotFound
 
 from .broker_tap import BrokerTap

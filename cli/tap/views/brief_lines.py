@@ -8,12 +8,12 @@ from collections import Counter
 from typing import Any
 from weakref import WeakSet
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.output import binary_field, truncate
 from covey.cli.tap.model.calls import Call, reports_failed_event
 from covey.cli.tap.model.entries import Entry
 from covey.cli.tap.model.payload import format_plain
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.trace_ids import short_trace_id
 
 from .columns import Row, format_row
 from .summary import format_count, join_words

@@ -6,8 +6,8 @@ Only if the line is still too wide does it lose its middle. A filter reads the `
 
 from typing import NamedTuple
 
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.display_units import format_latency
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.display_units import format_latency
 from rich.cells import cell_len
 
 GAP = "  "

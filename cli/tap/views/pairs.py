@@ -8,9 +8,9 @@ from typing import Any, Literal
 
 from covey.bus.capture.record import Record
 from covey.bus.streams import is_stream
+from covey.bus.text.control_characters import one_line
 from covey.cli.tap.model.calls import Call
 from covey.cli.tap.model.open_requests import latency_ms, request_key
-from covey.config.utilities.control_characters import one_line
 
 from .view import View, format_ending, format_message, format_route, format_sighting, payload_fields
 

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol
 
+from covey.bus.text.control_characters import one_line
+from covey.bus.text.display_units import format_duration
+from covey.bus.text.node_names import NodeFormatter
+from covey.bus.text.timestamps import format_time
 from covey.cli.core.output import Stream, print_note, to_json, truncate
 from covey.cli.tap.model.open_requests import OpenRequests, latency_ms
 from covey.cli.tap.model.payload import Payloads
 from covey.cli.tap.model.processes import Processes
 from covey.cli.tap.model.routine import is_expected, is_routine
 from covey.cli.tap.model.window import Window
-from covey.config.utilities.control_characters import one_line
-from covey.config.utilities.display_units import format_duration
-from covey.config.utilities.node_names import NodeFormatter
-from covey.config.utilities.timestamps import format_time
 from covey.errors import CoveyError
 
 from .summary import Summary

@@ -45,7 +45,7 @@ from .send_queue import SendQueue
 from .streams import SyncStream
 
 if TYPE_CHECKING:
-    from .operations import SyncCluster, SyncNodes
+    from covey.components.operations.blocking import SyncCluster, SyncNodes
 
 log = logging.getLogger(__name__)
 
@@ -301,14 +301,14 @@ class SyncConnection(SyncForm, BlockingCaller):
     @property
     def cluster(self) -> "SyncCluster":  # noqa: UP037
         """The cluster's status and settings."""
-        from .operations import SyncCluster  # This would slow down the start of every program.
+        from covey.components.operations.blocking import SyncCluster  # This would slow down the start of every program.
 
         return SyncCluster(self._current, lambda bus: bus.cluster)
 
     @property
     def nodes(self) -> "SyncNodes":  # noqa: UP037
         """The maintenance of the cluster's nodes."""
-        from .operations import SyncNodes  # This would slow down the start of every program.
+        from covey.components.operations.blocking import SyncNodes  # This would slow down the start of every program.
 
         return SyncNodes(self._current, lambda bus: bus.nodes)
 

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from covey import errors
 from covey.components.interfaces.registry import LeaseResult, ListResult, WatchResult
-from covey.components.interfaces.registry_keys import check_lease_id, check_ttl
+from covey.components.records.registry_keys import check_lease_id, check_ttl
 from covey.errors import BadArguments, CoveyError, LeaseNotFound
 
 MAX_CLOCK_DRIFT = 0.01

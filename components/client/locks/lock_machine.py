@@ -10,7 +10,7 @@ from typing import Any
 
 from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.registry import ListResult, WatchResult
-from covey.components.interfaces.registry_keys import pack_value
+from covey.components.records.registry_keys import pack_value
 from covey.errors import Compacted, CoveyError, LockBusy, ReadOnly, TooLarge
 
 from .lease_machine import Call, Enqueue, Grant, LeaseMachine, ListQueue, Outcome, Renew, WatchKeys

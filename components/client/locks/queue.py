@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from covey.components.interfaces.registry import RegistryEntry
-from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.records.registry_keys import LOCKS_PREFIX
 from covey.errors import BadArguments
 
 MAX_NAME_BYTES = 256

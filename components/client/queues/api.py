@@ -11,8 +11,6 @@ from functools import partial
 from typing import Any, cast
 
 import msgspec
-from covey.bus import models
-from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import decode_body, encode_item
 from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
 from covey.bus.rpc.events.subscription import wildcard_hint
@@ -22,6 +20,8 @@ from covey.bus.rpc.services.execution import remaining_seconds
 from covey.bus.rpc.services.service import check_concurrency
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.timing.retry_delay import OUTAGES
+from covey.bus.values import models
+from covey.bus.values.arrays.packing import decode_plain
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_SECONDS,

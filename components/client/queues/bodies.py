@@ -6,7 +6,7 @@ from typing import Any
 
 import lz4.block
 import msgspec
-from covey.bus.arrays.layout import check_extension
+from covey.bus.values.arrays.layout import check_extension
 from covey.components.interfaces.queue import NewEvent, NewJob
 from covey.errors import BadArguments, TooLarge
 

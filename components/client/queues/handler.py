@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from covey.bus.arrays.packing import decode_plain
 from covey.bus.codec import encode_item
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import context_without_headers, current_headers
@@ -16,7 +15,8 @@ from covey.bus.rpc.services.exit_signal import is_from_signal
 from covey.bus.rpc.services.forked_children import await_ending_children
 from covey.bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from covey.bus.rpc.services.service import current_cause
-from covey.bus.secret_values import SECRET_HEADER, remember_marked
+from covey.bus.values.arrays.packing import decode_plain
+from covey.bus.values.secret_values import SECRET_HEADER, remember_marked
 from covey.components.interfaces.queue import Assignment, job_trace_id
 from covey.controllers.api import progress
 from covey.errors import BadArguments, Failed, Timeout, TooLarge

@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 from covey.bus.rpc.services.handler_errors import CANCELLED
 from covey.bus.rpc.timing.deadlines import clamp_wait
-from covey.bus.secret_values import secret_headers
 from covey.bus.stacks import skip_callers
+from covey.bus.values.secret_values import secret_headers
 from covey.components.interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, NO_BODY, Claim, JobError, Outcome
 from covey.config.fields.quantity_text import to_seconds
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
 
 from .job_function import RunningJob

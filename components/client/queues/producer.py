@@ -21,7 +21,7 @@ from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
 from covey.bus.rpc.services.execution import executions
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
-from covey.bus.secret_values import secret_headers
+from covey.bus.values.secret_values import secret_headers
 from covey.components.interfaces.queue import (
     MAX_SECONDS,
     MAX_VALUE_BYTES,

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.timing.retry_delay import RetryDelay
-from covey.components.client.operations.waiting import polling
+from covey.components.client.routine_calls import polling
 from covey.components.interfaces.queue import RENEW_SECONDS, call_queue
 from covey.errors import CoveyError, UsageError
 

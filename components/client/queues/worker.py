@@ -29,7 +29,7 @@ from covey.bus.rpc.services.running_workers import running_worker
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from covey.bus.rpc.timing.wakeups import Signal
-from covey.components.client.operations.waiting import polling
+from covey.components.client.routine_calls import polling
 from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_WAIT_SECONDS,
@@ -143,9 +143,7 @@ class Worker:
                 draining_before_exit(drain),  # A signal handler's `sys.exit()` would otherwise cancel the jobs.
             ):
                 try:
-                    async with (
-                        draining_workers_on_exit()
-                    ):  # If this block exits the program, all workers drain.
+                    async with draining_workers_on_exit():  # If this block exits the program, all workers drain.
                         yield
                 finally:
                     await drain()  # This is the ordinary end, and does no harm after the others.

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import msgspec
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, RegistryMethods
-from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from covey.components.records.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
 from covey.errors import BadArguments, CoveyError, Refused, ReservedKey
 
 from .watch import PAGE_KEYS

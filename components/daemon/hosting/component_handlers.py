@@ -6,6 +6,7 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.component_context import FunctionState, Local
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.services.withheld import WITHHELD, may_see_data
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.node import lifecycle_events
@@ -13,7 +14,6 @@ from covey.components.dcm.node.crash_points import reach_step
 from covey.components.dcm.plugins import dependencies
 from covey.components.dcm.plugins.status import PluginList, PluginReport
 from covey.components.interfaces.plugins import ComponentOverview, ExplainedPlugin, PluginRow, StartedControllers
-from covey.components.interfaces.withheld import WITHHELD, may_see_data
 from covey.errors import BadArguments, NotFound
 from covey.plugins.discovery import CORE
 

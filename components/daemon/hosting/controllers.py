@@ -14,7 +14,7 @@ from covey.components.dcm.plugins.status import BUILTIN_PROCESS, PluginList
 from covey.components.dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 from covey.components.interfaces.plugins import ControllerAction
 from covey.components.interfaces.resources import call_resources
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.controllers.runtime.interface import ControllerMethods, RunningOperation, call_controller
 from covey.errors import Busy, CoveyError, PluginError
 from msgspec.structs import asdict

@@ -11,7 +11,6 @@ from covey.bus.rpc.client import connect
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Result
 from covey.bus.threads import run_on_daemon_thread
-from covey.components.client.code_watch import CodeWatch
 from covey.components.client.connection import Connection
 from covey.components.client.context import ComponentContext
 from covey.components.dcm.plugins.declaration import Declaration
@@ -20,6 +19,7 @@ from covey.errors import CoveyError, PluginError
 from covey.plugins import log_handlers
 from covey.plugins.tracebacks import find_plugin_root, format_failure, format_traceback_tail
 
+from .code_watch import CodeWatch
 from .middleware import attach_middleware, is_component_work
 from .thread_pool import THREAD_COUNT, ComponentPool
 

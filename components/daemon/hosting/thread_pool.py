@@ -9,7 +9,7 @@ from concurrent import futures
 from pathlib import Path
 
 from covey.bus.stacks import format_location, lines_of_thread
-from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.components.system.thread_reserve import PoolWithReserve
 from covey.controllers.commands.orphans import kill_descendants_of_thread
 from covey.errors import PluginError
 

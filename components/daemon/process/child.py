@@ -40,10 +40,10 @@ from covey.components.dcm.storage.layout import ClusterLayout
 from covey.components.dcm.storage.node_log import LogFile
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.liveness.messages import PROBE_KEY_TOPIC
-from covey.config.host.host_addresses import usable_addresses
-from covey.config.host.prctl import die_with_parent, set_process_name
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.components.system.host_addresses import usable_addresses
+from covey.components.system.prctl import die_with_parent, set_process_name
+from covey.components.system.thread_reserve import PoolWithReserve
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.commands.orphans import kill_descendants_at_exit
 from covey.errors import CoveyError
 from covey.plugins import log_handlers

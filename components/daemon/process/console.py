@@ -15,7 +15,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import NoReturn
 
 from covey.components.dcm.storage.node_log import MAX_TEXT_LENGTH, ScrubbingFormatter, encode_record
-from covey.config.host.prctl import set_process_name
+from covey.components.system.prctl import set_process_name
 from covey.plugins import journal, log_handlers
 
 STDERR_DESCRIPTOR = 2

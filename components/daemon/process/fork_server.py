@@ -19,7 +19,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from covey.config.host.prctl import die_with_parent
+from covey.components.system.prctl import die_with_parent
 from covey.controllers.commands.pidfd import pidfd_open
 
 _MAX_REQUEST_BYTES = 1 << 17  # for the command line and the environment

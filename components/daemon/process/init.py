@@ -10,8 +10,8 @@ import sys
 import time
 from contextlib import suppress
 
-from covey.config.host.prctl import set_process_name
-from covey.config.utilities.hangup import sighup_reloads
+from covey.components.system.hangup import sighup_reloads
+from covey.components.system.prctl import set_process_name
 
 from .signal_state import ignore_signal
 

@@ -13,9 +13,9 @@ from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.bus.server.broker_service import run_broker
 from covey.components.dcm.node.spawner import Exit
 from covey.components.dcm.storage.layout import Layout
-from covey.config.host.priority import drop_priority
-from covey.config.utilities.hangup import sighup_reloads
-from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.components.system.hangup import sighup_reloads
+from covey.components.system.priority import drop_priority
+from covey.components.system.thread_reserve import PoolWithReserve
 from covey.controllers.commands.orphans import kill_descendants_at_exit
 from covey.errors import CoveyError
 from covey.plugins import log_handlers

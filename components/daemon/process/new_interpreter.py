@@ -10,7 +10,7 @@ import os
 import sys
 from pathlib import Path
 
-from covey.config.host.prctl import die_with_parent
+from covey.components.system.prctl import die_with_parent
 from covey.plugins import log_handlers
 from covey.plugins.manager import PluginManager
 

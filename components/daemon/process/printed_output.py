@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.plugins import log_handlers
 
 MAX_LINE_BYTES = 1024 * 1024

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from covey.config.utilities.hangup import sighup_reloads
-from covey.config.utilities.install_hints import covey_command
+from covey.components.system.hangup import sighup_reloads
+from covey.config.hints.install_hints import covey_command
 
 from . import console
 

@@ -14,9 +14,9 @@ from covey.components.dcm.storage.store import make_directory
 from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY
 from covey.components.interfaces.failover import GUARD_DIRECTORY
 from covey.config.node import NodeConfig
-from covey.config.utilities.file_modes import is_repairable_key
-from covey.config.utilities.plugin_data import PLUGIN_DATA_DIRECTORY
+from covey.config.secrets.file_modes import is_repairable_key
 from covey.errors import AlreadyRunning, CoveyError
+from covey.plugins.plugin_data import PLUGIN_DATA_DIRECTORY
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from covey.components.dcm.settings import (
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.registry import call_registry
 from covey.config.cluster import ClusterSection, Server
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError, IdentityUnreadable, SecretFileError
 
 from . import machine, messages

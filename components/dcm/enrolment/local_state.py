@@ -13,7 +13,7 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.storage.store import read_document, remove_file, write_document
 from covey.config.cluster import ClusterSection, Server
 from covey.config.cluster_secret import read_secrets
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import LocalDamaged, SecretFileError
 
 from .addressing import LocalHost

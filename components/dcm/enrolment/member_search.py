@@ -16,7 +16,7 @@ from covey.components.dcm.network.resolver import lookup_host
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import MAX_HELLO_ADDRESSES
 from covey.config.cluster import Server
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError
 
 from .datagrams import Contact, contact_server

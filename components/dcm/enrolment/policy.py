@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 from covey.components.dcm.definitions import NodeDefinition
-from covey.config.utilities.host_port import host_of
+from covey.config.host_port import host_of
 from covey.errors import AlreadyDefined, Busy, Excluded, IdentityClone
 
 from .messages import Application

@@ -31,7 +31,7 @@ from covey.components.dcm.settings import (
 from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
 from covey.components.interfaces.registry import Operation, call_registry
 from covey.config.cluster import ClusterSection
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError
 
 from . import messages, policy

@@ -9,8 +9,8 @@ from covey.components.dcm.network.resolver import lookup_host
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import BOOTSTRAP_LISTEN_SECONDS, HELLO_GRACE_SECONDS, MAX_HELLO_ADDRESSES
 from covey.components.registry.administration import stored_clusters, uses_etcd
+from covey.components.system.host_addresses import interface_ips
 from covey.config.cluster import ClusterSection, Server
-from covey.config.host.host_addresses import interface_ips
 from covey.errors import CoveyError
 
 from .datagrams import Contact, HelloListener, contact_server

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from covey.bus.server.interface import call_broker
 from covey.bus.threads import run_detached
 from covey.components.dcm.node.state import LocalNode
-from covey.config.host.adapter_selection import Selection, is_fixed
-from covey.config.host.host_addresses import non_loopback
+from covey.components.system.host_addresses import non_loopback
+from covey.config.adapter_selection import Selection, is_fixed
 from covey.errors import CoveyError
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, started_services
-from covey.config.host.guard_process import read_guard_pid
+from covey.components.system.guard_process import read_guard_pid
 
 from .stop_extensions import StopExtensions
 

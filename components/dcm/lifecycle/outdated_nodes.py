@@ -13,6 +13,7 @@ import logging
 from contextlib import suppress
 
 from covey.bus.messages import PEER_TOPIC
+from covey.bus.polling import Poll
 from covey.bus.rpc.calls.fan_out import call_each
 from covey.components.client.features import read_advertised_features
 from covey.components.dcm.node import lifecycle_events
@@ -21,7 +22,6 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS
 from covey.components.interfaces.dcm import call_dcm
 from covey.config.capabilities import NEWEST_PEER_FEATURE, OLDEST_PEER_RELEASE, UPGRADE_HINT, is_outdated
-from covey.config.utilities.polling import Poll
 from covey.errors import CoveyError, NoService, NoVerb
 
 from .driver import Daemon

@@ -36,8 +36,8 @@ from covey.components.dcm.node.cluster_queries import find_running_clone, online
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import PEER_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS
 from covey.components.interfaces.registry import call_registry
-from covey.config.host.adapter_selection import Selection
-from covey.config.utilities.host_port import endpoint
+from covey.config.adapter_selection import Selection
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError, Denied, IdentityClone, Malformed, Unreachable
 
 from .driver import JOINED_STATES, Daemon

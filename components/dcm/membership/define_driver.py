@@ -41,7 +41,7 @@ from covey.components.dcm.node.lifecycle_events import IDLE_STATES
 from covey.components.dcm.node.state import LocalNode, new_id
 from covey.components.dcm.settings import MAX_RESOLVERS
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.components.records.registry_keys import SERVERS_KEY
 from covey.errors import (
     BadArguments,
     Busy,

@@ -25,7 +25,7 @@ from covey.components.dcm.settings import (
 )
 from covey.components.interfaces.nodes import HostClaim
 from covey.components.interfaces.registry import call_registry
-from covey.config.utilities.host_port import host_of
+from covey.config.host_port import host_of
 from covey.errors import CoveyError
 
 from .exclusions import exclusion_keys

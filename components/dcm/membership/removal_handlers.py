@@ -1,6 +1,7 @@
 """RPC methods for what a node leaves behind: they tell what an undefine would leave, or give it to another host."""
 
 from covey.bus.messages import Role
+from covey.bus.polling import Poll
 from covey.bus.rpc.services.service import Request, verb
 from covey.components.dcm.definitions import NodeDefinition, normalize_endpoint, require_node
 from covey.components.dcm.join_token import parse_token
@@ -14,8 +15,7 @@ from covey.components.dcm.settings import ENROL_REFUSED_BACKOFF_SECONDS, SERVER_
 from covey.components.interfaces.nodes import NodeUses, ReplacedNode
 from covey.components.interfaces.registry import call_registry
 from covey.components.sections.node_names import list_mentions
-from covey.config.utilities.polling import Poll
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.errors import Ambiguous, CoveyError, NotFound, Refused, Timeout
 
 from . import replacement

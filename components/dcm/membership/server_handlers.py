@@ -15,7 +15,7 @@ from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.settings import SERVER_CHANGE_TIMEOUT_SECONDS
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.registry import RegistryMethods, ServersResult, call_registry
-from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.components.records.registry_keys import QUOTA_KEY
 from covey.components.registry.settings import GIB, MAX_QUOTA_BYTES, MIB, MIN_QUOTA_BYTES
 from covey.errors import BadArguments, CoveyError, NoQuorum, ReadOnly, Refused, Timeout
 

@@ -15,6 +15,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.driver import Background
 from covey.components.client.stop_extensions import follow_stop_extensions
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
@@ -30,7 +31,6 @@ from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.nodes import ErrorSummary, NodeOutcome
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.shutdown import SHUTDOWN_KEY, Remainder
-from covey.config.utilities.polling import Poll
 from covey.errors import CoveyError, Failed, NoService
 from msgspec.structs import replace
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 
 from covey.components.registry.administration import StoredCluster
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import NotFound, UsageError
 
 

@@ -11,6 +11,7 @@ from typing import Protocol
 from covey.bus.messages import Role
 from covey.bus.rpc.calls.fan_out import call_each, without_errors
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.text.timestamps import format_time
 from covey.components.dcm.definitions import NodeDefinition
 from covey.components.dcm.endpoints import other_join_endpoints
 from covey.components.dcm.lifecycle.rpc_context import RpcContext, resolve_cluster
@@ -27,7 +28,6 @@ from covey.components.interfaces.nodes import (
     PreparedNode,
     TokenList,
 )
-from covey.config.utilities.timestamps import format_time
 from covey.errors import CoveyError, Denied, NodeOnline, Refused
 
 from .define_driver import DefineDriver

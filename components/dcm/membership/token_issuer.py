@@ -4,12 +4,12 @@ import secrets
 import time
 
 import msgspec
+from covey.bus.text.timestamps import format_time
 from covey.components.dcm.definitions import Clusters, IssuedToken
 from covey.components.dcm.join_token import ID_BYTES, SECRET_BYTES, Token, mark_used, rejection_reason
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import MAX_STORED_TOKENS, MAX_VALID_TOKENS, TOKEN_LIFETIME_SECONDS
 from covey.components.interfaces.nodes import TokenStatus
-from covey.config.utilities.timestamps import format_time
 from covey.errors import Busy, UsageError
 
 

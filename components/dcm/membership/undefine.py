@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import compress
 from typing import Protocol
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.driver import Background
 from covey.components.client.registry.listing import read_prefix
 from covey.components.dcm.compare_and_swap import MAX_WRITE_ATTEMPTS, compare_and_swap, submit_transaction
@@ -35,7 +36,6 @@ from covey.components.interfaces.conditions import SILENCES_PREFIX
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.nodes import DefinitionStatus, UndefinedCluster, UndefinedMember, UndefinedNode
 from covey.components.interfaces.registry import call_registry
-from covey.config.utilities.polling import Poll
 from covey.errors import (
     Busy,
     ConnectionLost,

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 from covey.components.dcm.definitions import NodeDefinition
 from covey.components.dcm.node_transactions import NodeEntry, Transaction, modify
-from covey.config.host.adapter_selection import Selection
+from covey.config.adapter_selection import Selection
 
 LOCATION_TTL_SECONDS = 60.0
 """Seconds for which an announced location is used."""

@@ -7,8 +7,8 @@ the loop's executor it would delay disk writes and shutdown.
 import asyncio
 
 from covey.bus.threads import run_detached
-from covey.config.host.host_addresses import resolve_host
-from covey.config.utilities.host_port import join_host_port, split_host_port
+from covey.components.system.host_addresses import resolve_host
+from covey.config.host_port import join_host_port, split_host_port
 from covey.errors import NotFound
 
 

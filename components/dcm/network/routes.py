@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from covey.bus.messages import Peer, SubnetRoute
 from covey.components.dcm.definitions import SubnetDefinition
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 
 from .address_order import Candidate, order_candidates
 from .topology import DEFAULT_NETWORK, Networks

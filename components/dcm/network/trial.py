@@ -9,7 +9,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 import msgspec
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.errors import Refused
 
 from .routes import source_address

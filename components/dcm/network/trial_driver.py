@@ -14,7 +14,7 @@ from covey.bus.rpc.client import Client
 from covey.bus.server.interface import call_broker
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.liveness import call_liveness
-from covey.config.utilities.host_port import endpoint
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError, Refused
 
 from .topology import Networks

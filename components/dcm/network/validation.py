@@ -16,7 +16,7 @@ from covey.components.dcm.definitions import (
     check_name_not_id,
 )
 from covey.config.fields.field_types import adapter_address
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.errors import AlreadyDefined, Ambiguous, NotFound, Refused, UsageError
 from pydantic_core import PydanticCustomError
 

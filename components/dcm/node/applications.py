@@ -11,7 +11,7 @@ import msgspec
 from covey.bus.rpc.client import Client
 from covey.bus.server.grants import Grant
 from covey.bus.server.interface import call_broker
-from covey.config.host.local_users import uids_of
+from covey.config.local_users import uids_of
 
 ApplicationEntries = dict[str, dict[str, Any]]
 """The section as it is stored."""

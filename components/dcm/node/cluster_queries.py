@@ -39,7 +39,7 @@ from covey.components.interfaces.hold import HOLD_KEY, Hold
 from covey.components.interfaces.liveness import ViewMember, call_liveness
 from covey.components.interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
-from covey.components.interfaces.registry_keys import NODES_PREFIX
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.errors import BadArguments, CoveyError, KeyNotFound, Malformed
 
 from .applications import ApplicationEntries

@@ -16,8 +16,8 @@ from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS
 from covey.config.cluster import ClusterSection
 from covey.config.fields.field_types import resolve_path
 from covey.config.fields.quantities import AS_WRITTEN
-from covey.config.host.local_users import uids_of
 from covey.config.loading.findings import Finding, render_findings
+from covey.config.local_users import uids_of
 from covey.config.log import LogSection
 from covey.config.node import AnyOptions, ComponentSettings, ControllerSettings, Roles, check_node, load_node
 from covey.controllers.runtime.options import check_referenced_files, known_options

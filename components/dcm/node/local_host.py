@@ -5,9 +5,9 @@ from typing import Any
 
 from covey.components.dcm.definitions import Replica
 from covey.components.dcm.identity.sources import read_original_id
-from covey.config.host.adapter_selection import Selection
-from covey.config.host.host_addresses import scan_addresses
-from covey.config.utilities.host_port import endpoint
+from covey.components.system.host_addresses import scan_addresses
+from covey.config.adapter_selection import Selection
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError
 from covey.plugins.hookspecs import IdentitySource
 

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from covey.components.dcm.definitions import BlockRecord
 from covey.components.interfaces.plugins import ExplainedPlugin, PluginRow
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.error_messages import suggestion_hint
-from covey.config.utilities.suggestions import closest_match
 from covey.controllers.runtime.options import has_work
 from covey.errors import NotFound, Refused
 from covey.plugins.discovery import CORE, Candidate

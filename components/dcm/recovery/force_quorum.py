@@ -15,7 +15,7 @@ from covey.components.dcm.node_transactions import node_key, parse_entry
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store
 from covey.components.interfaces.hold import Hold
-from covey.components.interfaces.registry_keys import unpack_value
+from covey.components.records.registry_keys import unpack_value
 from covey.components.registry.administration import (
     InspectedReplica,
     check_embedded,

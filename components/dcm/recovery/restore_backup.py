@@ -20,7 +20,7 @@ from covey.components.dcm.identity.node_key import ensure_key
 from covey.components.dcm.identity.sources import adopt_generated, read_original_id
 from covey.components.dcm.node_transactions import NodeEntry, define, parse_entry
 from covey.components.dcm.storage.layout import Layout
-from covey.components.interfaces.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
+from covey.components.records.registry_keys import NODES_PREFIX, SERVERS_KEY, unpack_value
 from covey.components.registry import administration
 from covey.components.registry.administration import (
     Backup,
@@ -32,7 +32,7 @@ from covey.components.registry.administration import (
 )
 from covey.components.registry.messages import Comparison, Operation
 from covey.components.sections.versions import HEAD_KEY, Head, Restore
-from covey.config.host.host_addresses import addresses_of
+from covey.components.system.host_addresses import addresses_of
 from covey.errors import AlreadyDefined, BackupDamaged, CoveyError
 from covey.plugins.hookspecs import IdentitySource
 

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from covey.bus import models
 from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.bus.values import models
 from covey.components.dcm.node.state import LocalNode
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.health import ClusterStatus, NodeAssessment, NodeStatus

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-from covey.config.utilities.atomic_files import sync_directory
-from covey.config.utilities.timestamps import format_time
+from covey.bus.text.timestamps import format_time
+from covey.config.atomic_files import sync_directory
 
 INITIAL_DIGEST = "0" * 32
 

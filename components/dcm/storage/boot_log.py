@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Literal, NamedTuple, cast, get_args
 
 import msgspec
+from covey.bus.text.timestamps import format_time
 from covey.components.interfaces.nodes import BootStep
-from covey.config.utilities.timestamps import format_time
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from covey.config.utilities.polling import Poll
+from covey.bus.polling import Poll
 
 from .store import make_directory
 

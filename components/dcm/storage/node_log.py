@@ -19,10 +19,10 @@ from typing import Any, BinaryIO
 
 import msgspec
 from covey.bus.rpc.services.service import current_cause
+from covey.bus.text.control_characters import escape_controls, indented_lines
+from covey.bus.text.timestamps import format_time
 from covey.components import SERVICE_PACKAGES
-from covey.config.utilities.control_characters import escape_controls, indented_lines
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.timestamps import format_time
+from covey.config.secrets.known_secrets import scrub
 from covey.plugins.log_handlers import TRACEBACK, read_extra
 
 from .store import make_directory

@@ -5,7 +5,7 @@ import os
 import shutil
 from pathlib import Path
 
-from covey.config.utilities.atomic_files import sync_directory
+from covey.config.atomic_files import sync_directory
 
 from .layout import Layout, check_id
 from .store import make_directory

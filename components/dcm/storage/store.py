@@ -31,7 +31,7 @@ from covey.components.dcm.definitions import (
     to_builtins,
 )
 from covey.components.dcm.join_token import mark_used
-from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.config.atomic_files import sync_directory, write_atomic
 from covey.errors import LocalDamaged
 
 from .layout import Layout

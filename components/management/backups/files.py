@@ -16,7 +16,7 @@ from typing import NamedTuple
 from covey.bus.threads import run_detached, thread_policy
 from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES
 from covey.components.registry import administration
-from covey.config.utilities.atomic_files import sync_directory
+from covey.config.atomic_files import sync_directory
 from covey.errors import BackupDamaged, CoveyError, Refused
 
 from .interface import BackupFile

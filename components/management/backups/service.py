@@ -3,7 +3,7 @@
 import asyncio
 
 import covey
-from covey.components.interfaces.withheld import WITHHELD, may_see_data, withhold
+from covey.bus.rpc.services.withheld import WITHHELD, may_see_data, withhold
 from msgspec.structs import replace
 
 from . import SCHEDULES_PREFIX

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import covey
 from covey.bus.rpc.timing.wakeups import Signal, wait_for_event
+from covey.bus.text.timestamps import format_time
 from covey.components.interfaces.registry import call_registry
 from covey.components.registry import administration
-from covey.config.utilities.timestamps import format_time
 from covey.errors import BackupDamaged, Busy, CoveyError
 
 from .files import Series, call_detached, check_directory

@@ -20,13 +20,13 @@ from covey.components.interfaces import failover, queue
 from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX, Change
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.liveness import call_liveness
-from covey.components.interfaces.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from covey.components.records.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
 from covey.components.sections.plan import APPLICATIONS_SECTION
 from covey.components.sections.section import Section, SectionDraft, SectionPlanner
 from covey.config.fields.setting_marks import PUBLIC
-from covey.config.host.local_users import uids_of
 from covey.config.loading.error_messages import validation_error
 from covey.config.loading.findings import quoted
+from covey.config.local_users import uids_of
 from covey.errors import BadKey, CoveyError
 from covey.plugins.discovery import RESERVED
 from pydantic import AfterValidator, BaseModel, Field

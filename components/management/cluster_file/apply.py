@@ -40,8 +40,8 @@ from covey.components.sections import versions
 from covey.components.sections.owners import entry_path, list_affected
 from covey.components.sections.plan import MAX_AUDITED_CHANGES, ClusterFile, Plan, Planner
 from covey.components.sections.service import TIMEOUT_SECONDS
+from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Finding, render_findings, sort_findings
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.catalog import FILE_CLASS
 from covey.errors import (
     BadArguments,

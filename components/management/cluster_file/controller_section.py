@@ -17,9 +17,9 @@ from covey.components.interfaces.dcm import call_dcm
 from covey.components.sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
 from covey.components.sections.section import Section, SectionPlanner, locate_problems
 from covey.components.sections.service import read_stored
+from covey.config.hints.suggestions import format_some
 from covey.config.loading.error_messages import suggestion_hint
 from covey.config.loading.findings import Finding, Problem, quoted
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.runtime.options import known_options
 from covey.controllers.runtime.trial import SECTION, OptionProblem, read_section
 from covey.errors import CoveyError

@@ -12,8 +12,8 @@ from covey.components.interfaces.resources import call_resources
 from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import Plan
 from covey.components.sections.versions import Content
+from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Problem
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.key_notation import UNIT_CLASS, names_resource, to_key_text
 from covey.errors import ResourceNotFound
 

@@ -13,8 +13,8 @@ from covey.components.sections.plan import GUARDS, ClusterFile, OwnersUpdate, Pl
 from covey.components.sections.section import locate_problems
 from covey.components.sections.service import read_stored
 from covey.components.sections.versions import Content, Settings
+from covey.config.hints.suggestions import closest_match, format_some
 from covey.config.loading.findings import Finding, Problem
-from covey.config.utilities.suggestions import closest_match, format_some
 
 from .history.recorder import SettingsHistory
 from .needs import SECTIONS_WITH_NEEDS, find_broken_needs

@@ -6,7 +6,7 @@ from typing import Any
 from covey.components.interfaces.cluster_file import VersionSummary
 from covey.components.sections.owners import entry_path, find_reassigned, split_path
 from covey.components.sections.versions import Content
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.errors import NotFound, Refused
 
 ROLLBACK_COMMAND = "cluster rollback"

@@ -16,12 +16,9 @@ from typing import Any
 import msgspec
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
-from covey.components.interfaces.catch_up import PREREQUISITES_PREFIX, Prerequisites
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
-from covey.components.interfaces.label_states import LABEL_PREFIXES, read_label_states
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.management.declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from covey.components.management.declared.rollouts.state import Node, Rollout, concerns
@@ -31,13 +28,16 @@ from covey.components.management.declared.rollouts.stored import (
     decode_changes,
     decode_progress,
 )
+from covey.components.records.catch_up import PREREQUISITES_PREFIX, Prerequisites
+from covey.components.records.label_states import LABEL_PREFIXES, read_label_states
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.sections.owners import OWNERS_KEY, entry_path
 from covey.components.sections.plan import GUARDS, ClusterFile, Plan
 from covey.components.sections.section import locate_problems
 from covey.components.sections.service import read_stored, revision_of
+from covey.config.hints.suggestions import format_some
 from covey.config.labels import matches
 from covey.config.loading.findings import Finding, Problem
-from covey.config.utilities.suggestions import format_some
 from msgspec.structs import replace
 
 _PREFIXES = (PREFIX, ACTORS_PREFIX, PROGRESS_KEY, CHANGES_KEY, SERVICES, STATES, *LABEL_PREFIXES)

@@ -7,6 +7,7 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.services.withheld import OPERATOR_HINT, WITHHELD, may_see_data, withhold
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.health import Finding
@@ -18,7 +19,6 @@ from covey.components.interfaces.resources import (
     call_resources,
 )
 from covey.components.interfaces.rollouts import RolloutStatus
-from covey.components.interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data, withhold
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.messages import DescribeClass
 from covey.components.resources.rpc.change_router import audit

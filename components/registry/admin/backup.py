@@ -14,13 +14,13 @@ from typing import Any, BinaryIO
 import msgspec
 from covey.bus.codec import DECODE_ERRORS
 from covey.components.interfaces.registry import Consistency
-from covey.components.interfaces.registry_keys import unpack_value
+from covey.components.records.registry_keys import unpack_value
 from covey.components.registry.raft.replay import recover
 from covey.components.registry.settings import NEWEST_FORMAT, Settings
 from covey.components.registry.state import records
 from covey.components.registry.state.store import Store
 from covey.components.registry.storage.contents import Loaded
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.errors import BackupDamaged, CoveyError, Refused
 
 MAGIC = "covey-backup"

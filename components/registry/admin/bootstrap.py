@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from covey.components.interfaces.registry_keys import check_key, pack_value
+from covey.components.records.registry_keys import check_key, pack_value
 from covey.components.registry.state import entries, records
 from covey.components.registry.storage.layout import activate_staging, create_staging, registry_directory, write_replica
 from covey.errors import AlreadyDefined, NotImplementedYet

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 import msgspec
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import SERVERS_KEY, check_key, pack_value
+from covey.components.records.registry_keys import SERVERS_KEY, check_key, pack_value
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records
 from covey.components.registry.state.store import Store

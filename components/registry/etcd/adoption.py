@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import msgspec
-from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.components.records.registry_keys import SERVERS_KEY
 from covey.components.registry.settings import Settings
 from covey.components.registry.state.store import Store
 from covey.errors import Busy, Refused

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import grpc
 from aetcd import rpc
 from covey.bus.rpc.timing.retry_delay import RetryDelay
-from covey.config.utilities.tls import client_context
+from covey.components.system.tls import client_context
 from covey.errors import TooLarge
 
 from .faults import Fault

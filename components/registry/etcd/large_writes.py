@@ -11,7 +11,7 @@ from itertools import batched
 from typing import Any
 
 from covey.bus.rpc.timing.wakeups import Signal
-from covey.components.interfaces.registry_keys import SERVERS_KEY, USER_PREFIX
+from covey.components.records.registry_keys import SERVERS_KEY, USER_PREFIX
 from covey.components.registry.state.entries import Transaction
 
 from . import layout

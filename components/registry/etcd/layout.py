@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
-from covey.components.interfaces.registry_keys import pack_value, unpack_value
+from covey.components.records.registry_keys import pack_value, unpack_value
 from covey.components.registry.state.lease_table import Lease
 
 FORMAT = 1

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-from covey.components.interfaces.registry_keys import check_key
+from covey.components.records.registry_keys import check_key
 from covey.components.registry.settings import Settings
 from covey.components.registry.state.entries import SystemEntry
 from covey.components.registry.state.jobs import ROW_COST_BYTES, Steps

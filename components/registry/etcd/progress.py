@@ -7,7 +7,7 @@ import logging
 from pathlib import Path
 
 import msgspec
-from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.config.atomic_files import sync_directory, write_atomic
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from covey.bus.rpc.component_context import Local
 from covey.bus.rpc.driver import Outbox, settle
 from covey.bus.rpc.services.service import Request
 from covey.bus.rpc.timing.retry_delay import RetryDelay, jittered
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.registry import (
     HAND_OVER_SECONDS,
@@ -30,7 +31,6 @@ from covey.components.registry.messages import LEADING_TOPIC, Leading, RegistryR
 from covey.components.registry.raft.states import STALE_HINT
 from covey.components.registry.requests.announcer import Announcer
 from covey.components.registry.settings import Settings
-from covey.config.utilities.node_names import NodeNames
 from covey.errors import CoveyError, NoQuorum, NotPrimary, Overloaded, Refused
 
 from . import layout, progress, seeding, status

@@ -4,7 +4,7 @@ import asyncio
 
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.registry import ServersResult, call_registry
-from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_value
+from covey.components.records.registry_keys import SERVERS_KEY, unpack_value
 from covey.components.registry.messages import ChangeServers
 from covey.components.registry.raft import membership
 from covey.components.registry.state.entries import Configuration

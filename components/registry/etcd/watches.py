@@ -8,7 +8,7 @@ from functools import partial
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.components.interfaces.registry import WatchResult
-from covey.components.interfaces.registry_keys import check_prefixes
+from covey.components.records.registry_keys import check_prefixes
 from covey.components.registry.messages import Watch
 from covey.components.registry.requests import queries
 from covey.components.registry.requests.watchers import PendingWatch, Watchers

@@ -8,7 +8,7 @@ servers that an operator has taken offline. They remain voters or learners, so s
 """
 
 from covey.components.interfaces.registry import ServersResult
-from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_server_list
+from covey.components.records.registry_keys import SERVERS_KEY, unpack_server_list
 from covey.components.registry.messages import Change
 from covey.components.registry.state.entries import Configuration
 from covey.components.registry.state.store import Store

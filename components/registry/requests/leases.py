@@ -5,7 +5,7 @@ from typing import Any
 
 from covey.bus.messages import Role
 from covey.components.interfaces.registry import LeaseDetails, LeaseResult, LeaseSummary
-from covey.components.interfaces.registry_keys import check_lease_id, check_ttl
+from covey.components.records.registry_keys import check_lease_id, check_ttl
 from covey.components.registry.messages import (
     Caller,
     GrantLease,

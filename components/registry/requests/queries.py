@@ -14,8 +14,8 @@ from covey.components.interfaces.registry import (
     WatchEvent,
     WatchResult,
 )
-from covey.components.interfaces.registry_keys import check_key, check_prefixes, unpack_value
 from covey.components.queue.job_keys import JobUsage
+from covey.components.records.registry_keys import check_key, check_prefixes, unpack_value
 from covey.components.registry.messages import Get, List, ListSystem, ReadJobUsage, StoreQuery
 from covey.components.registry.state.store import Store, WatchBatch
 from covey.components.registry.state.watch_history import EVENT_OVERHEAD_BYTES

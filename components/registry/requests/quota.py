@@ -8,8 +8,8 @@ import math
 
 from covey.bus.messages import Role
 from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
-from covey.components.interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
 from covey.components.queue.job_keys import UPGRADE_KEY, JobUsage
+from covey.components.records.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, QUOTA_KEY, USER_PREFIX, unpack_value
 from covey.components.registry.settings import (
     ATTACHMENT_OVERHEAD_BYTES,
     DEFAULT_QUOTA_BYTES,

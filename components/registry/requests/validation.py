@@ -4,7 +4,7 @@ Comparisons are evaluated later, by the store, in log order.
 """
 
 from covey.components.interfaces.registry import Operation
-from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
+from covey.components.records.registry_keys import MAX_VALUE_BYTES, SERVERS_KEY, check_key, pack_value
 from covey.components.registry.messages import AppendSystem, LeasedTransact, Transact
 from covey.components.registry.settings import MAX_OPERATIONS, MAX_TRANSACTION_BYTES
 from covey.components.registry.state.entries import LeasedTransaction, SystemEntry, Transaction

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
-from covey.components.interfaces.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
 from covey.components.queue.job_keys import JOBS_PREFIX
+from covey.components.records.registry_keys import CONTENT_PREFIX, LOCKS_PREFIX, USER_PREFIX
 from covey.components.registry.raft.byte_window import ByteWindow
 from covey.components.registry.raft.node import Raft
 from covey.components.registry.raft.states import State

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from covey.bus import models
 from covey.bus.counters import LinkLoad, TrafficCounters
 from covey.bus.machine import Address, Effect, Message, Notify, Publish, Received, Send
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, PEER_TOPIC
@@ -21,6 +20,8 @@ from covey.bus.rpc.driver import Background, Driver, Outbox, settle
 from covey.bus.rpc.services.service import Request, current_cause
 from covey.bus.rpc.timing.retry_delay import jittered
 from covey.bus.rpc.timing.wakeups import Signal
+from covey.bus.text.node_names import NodeNames
+from covey.bus.values import models
 from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.registry import (
     RegistryStatus,
@@ -34,7 +35,6 @@ from covey.components.registry.messages import SERVICE, AnyMessage, FindPrimary,
 from covey.components.registry.raft.peer_messages import DirectEndpoints, PeerMessage
 from covey.components.registry.requests import status
 from covey.components.registry.settings import Settings
-from covey.config.utilities.node_names import NodeNames
 from covey.errors import (
     Busy,
     ConnectionLost,

@@ -13,11 +13,11 @@ from typing import Any
 from covey.bus.messages import CLIENT_TOPIC
 from covey.bus.rpc.component_context import ComponentContext
 from covey.bus.rpc.timing.retry_delay import RetryDelay
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.groups import call_groups
 from covey.components.registry.etcd.faults import Fault
 from covey.components.registry.storage.layout import registry_directory
-from covey.config.utilities.atomic_files import sync_directory
-from covey.config.utilities.node_names import NodeNames
+from covey.config.atomic_files import sync_directory
 from covey.errors import CoveyError
 
 from .engine import Engine

@@ -31,14 +31,14 @@ from covey.bus.rpc.component_context import Local
 from covey.bus.rpc.driver import Background, Outbox
 from covey.bus.rpc.typed.interface import OneWay
 from covey.bus.server.interface import call_broker
+from covey.bus.text.node_names import NodeNames
 from covey.bus.transport.compression import compress
 from covey.bus.transport.keys import Keys, load_keys
 from covey.bus.transport.trust import Refusal
 from covey.components.interfaces.registry import DirectLink
 from covey.components.registry.messages import SERVICE
 from covey.components.registry.raft.peer_messages import AppendEntries, DirectEndpoints, InstallSnapshot, PeerMessage
-from covey.config.utilities.host_port import endpoint
-from covey.config.utilities.node_names import NodeNames
+from covey.config.host_port import endpoint
 from covey.errors import CoveyError, KeyMismatch, Malformed, UsageError
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import headers
 from covey.bus.rpc.services.service import Request
 from covey.bus.transport.priorities import USER_LABEL
-from covey.components.interfaces.registry_keys import LOCKS_PREFIX
+from covey.components.records.registry_keys import LOCKS_PREFIX
 from covey.components.registry import messages
 from covey.components.registry.messages import SERVICE, RegistryRequest
 

@@ -15,8 +15,8 @@ from operator import attrgetter
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
-from covey.components.interfaces.registry_keys import SERVERS_KEY, unpack_server_list
 from covey.components.queue.job_keys import QUEUES_PREFIX, JobUsage
+from covey.components.records.registry_keys import SERVERS_KEY, unpack_server_list
 from covey.components.registry.settings import BASE_FORMAT, KEY_OVERHEAD_BYTES, LEASE_FORMAT, Settings
 from covey.errors import Compacted
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
-from covey.config.utilities.atomic_files import create_file, sync_directory
+from covey.config.atomic_files import create_file, sync_directory
 from covey.errors import DiskFailed
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 from covey.components.registry.state import records
-from covey.config.utilities.atomic_files import sync_directory
+from covey.config.atomic_files import sync_directory
 
 from .contents import Identity
 from .durable_files import list_names, write_durably

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 from covey.components.registry.state import records
-from covey.config.utilities.atomic_files import write_all
+from covey.config.atomic_files import write_all
 
 from .contents import Damage
 from .durable_files import write_durably

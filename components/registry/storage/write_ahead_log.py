@@ -16,7 +16,7 @@ from typing import cast
 
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records
-from covey.config.utilities.atomic_files import sync_directory, write_all
+from covey.config.atomic_files import sync_directory, write_all
 from covey.errors import AlreadyRunning
 
 from . import layout

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.client import Client
 from covey.components.client.locks.client import read_holders
 from covey.components.client.locks.queue import LockHolder, lock_prefix
@@ -9,7 +10,6 @@ from covey.components.interfaces.health import Finding
 from covey.components.interfaces.resources import ACTOR_LOCKS, ActorStatus, CandidateStatus
 from covey.components.resources.model.class_table import VersionTable
 from covey.components.resources.peers import call_peer
-from covey.config.utilities.polling import Poll
 from covey.errors import CoveyError, Retry
 
 ASK_TIMEOUT_SECONDS = 2.0

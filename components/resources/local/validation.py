@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from covey.components.resources.model.set_values import carry_over, format_unapplied
 from covey.components.resources.settings import Settings
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 from covey.controllers.api import partial_discovery
 from covey.controllers.api.base import MAX_DEADLINE_SECONDS, MAX_RESOURCE_BYTES, pause_seconds
 from covey.controllers.schema.classes import ClassDescription, from_wire, resource_path

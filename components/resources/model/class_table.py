@@ -5,8 +5,8 @@ A mismatch is only a warning, because each stored resource records its class ver
 
 from collections.abc import Collection, Iterable, Mapping
 
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.resources import ClassSummary
-from covey.config.utilities.node_names import NodeNames
 from covey.controllers.schema.catalog import Versions
 from covey.controllers.schema.classes import is_cluster_fingerprint
 from msgspec import UNSET

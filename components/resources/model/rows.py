@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from covey.bus.rpc.typed.results import Maybe, Result
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.registry import RegistryEntry
-from covey.config.utilities.node_names import NodeNames
 from covey.controllers.schema.key_notation import format_named_key, key_text, names_resource, value_text
 from covey.controllers.schema.queries import LastKnown, Row
 from covey.errors import Ambiguous, ResourceNotFound

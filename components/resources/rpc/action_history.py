@@ -8,7 +8,7 @@ from covey.bus.rpc.timing.wakeups import Signal
 from covey.bus.wall_clock import current_timestamp
 from covey.components.interfaces.resources import ActionOutcome, ActionRun, ProgressReport, RunError
 from covey.components.resources.messages import ChangeRequest, ChangeState
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 from covey.controllers.schema.queries import Progress
 from covey.controllers.schema.sensitive_values import redact_value
 from covey.errors import Cancelled, CoveyError, Timeout

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from covey.bus import models
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.driver import Background
 from covey.bus.rpc.header_context import headers
 from covey.bus.rpc.services.service import Request
 from covey.bus.rpc.typed.interface import OneWay
+from covey.bus.values import models
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.resources import ActionOutcome, ActionRun
 from covey.components.resources.change_roles import needs_role_check, require_role

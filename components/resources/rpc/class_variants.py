@@ -6,8 +6,10 @@ During an upgrade, a class can have several *variants*, each with its own attrib
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from covey.bus.polling import Poll
 from covey.bus.rpc.calls.fan_out import call_each, without_errors
 from covey.bus.rpc.client import Client
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.resources import call_resources
 from covey.components.resources.effects import EffectRunner
@@ -17,9 +19,7 @@ from covey.components.resources.model.class_table import VersionTable
 from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.resources.settings import Settings
 from covey.config.expressions.predicate import Predicate
-from covey.config.utilities.node_names import NodeNames
-from covey.config.utilities.polling import Poll
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.queries import Row
 from covey.controllers.schema.selection import compile_selection

@@ -16,7 +16,6 @@ from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.limits import check_limit
 from covey.components.interfaces.registry import (
     Comparison,
     Consistency,
@@ -25,8 +24,9 @@ from covey.components.interfaces.registry import (
     WatchEvent,
     call_registry,
 )
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.interfaces.resources import ClassListing, StoredEvent, StoredEvents, call_resources
+from covey.components.policy.limits import check_limit
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.effects import EffectRunner
 from covey.components.resources.local.pending_requests import MAX_REASONS

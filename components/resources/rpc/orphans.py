@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 from covey.bus.rpc.calls.fan_out import call_each, without_errors
 from covey.bus.rpc.client import Client
+from covey.bus.text.node_names import NodeNames
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.plugins import PluginRow
 from covey.components.interfaces.registry import Operation, RegistryEntry, call_registry
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.interfaces.resources import call_resources
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import PREFIX
 from covey.components.resources.settings import Settings
-from covey.config.utilities.node_names import NodeNames
 from covey.controllers.api.base import GROUP
 from covey.controllers.schema.classes import CLUSTER_SCOPE, is_cluster_id
 from covey.controllers.schema.queries import Row

@@ -11,6 +11,7 @@ from covey.bus.machine import Address, Received
 from covey.bus.messages import Role
 from covey.bus.rpc.calls.large_results import LargeResults
 from covey.bus.rpc.services.service import Request, Seconds, verb
+from covey.bus.rpc.services.withheld import may_see_data, require_operator, withhold
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.interfaces.resources import (
     ANY_CHANGE,
@@ -23,7 +24,6 @@ from covey.components.interfaces.resources import (
     LocalChanges,
     StoredEvents,
 )
-from covey.components.interfaces.withheld import may_see_data, require_operator, withhold
 from covey.components.resources.actors.candidacy import Candidacies
 from covey.components.resources.change_roles import as_forwarded
 from covey.components.resources.effects import EffectRunner

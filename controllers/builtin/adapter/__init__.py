@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from covey.config.host.interfaces import addresses, interface, interfaces, link_speed
 from covey.controllers.api.base import Controller, Found, Resource
 from covey.controllers.api.escaping import escape_name, unescape_name
+from covey.controllers.host.interfaces import addresses, interface, interfaces, link_speed
 from covey.errors import Gone
 
 _COUNTER_FIELDS = {

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.base import Failed, Retry
 from covey.controllers.commands.subprocesses import CommandResult
 from covey.controllers.schema.classes import Action, ClassDescription

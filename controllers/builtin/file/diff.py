@@ -3,7 +3,7 @@
 import io
 import itertools
 
-from covey.config.utilities.secret_text import hide_private_keys
+from covey.config.secrets.secret_text import hide_private_keys
 
 from .location import Snapshot
 from .templates import MAX_RENDERED_BYTES, PLACEHOLDER

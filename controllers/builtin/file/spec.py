@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from covey.config.utilities.secret_text import PRIVATE_KEY_START
+from covey.config.secrets.secret_text import PRIVATE_KEY_START
 from covey.controllers.api.base import Failed
 
 BODY_ATTRIBUTES = ("Content", "Template", "Target")

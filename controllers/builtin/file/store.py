@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 import msgspec
 from covey.bus.wall_clock import now
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.controllers.api.base import Failed
 
 from .location import MAX_FOUND_BYTES, Snapshot

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from covey.config.loading.findings import Problem
-from covey.config.utilities.secret_text import has_credential
+from covey.config.secrets.secret_text import has_credential
 from covey.controllers.api.base import Controller, Found, Resource, Retry
 
 from .options import OcfOptions

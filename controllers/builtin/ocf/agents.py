@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.controllers.api.base import Failed, Node
 from covey.controllers.commands import subprocesses
 from covey.controllers.runtime.options import format_findings_inline

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.commands.subprocesses import CommandResult
 
 NOT_INSTALLED = 5

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from covey.config.fields.field_types import read_secret_file
-from covey.config.utilities.known_secrets import remember_secret, scrub
-from covey.config.utilities.secret_text import has_credential
+from covey.config.secrets.known_secrets import remember_secret, scrub
+from covey.config.secrets.secret_text import has_credential
 from covey.controllers.api.base import MAX_DEADLINE_SECONDS, Failed, Node, Resource, Retry
 from covey.controllers.commands import subprocesses
 from covey.errors import Cancelled

@@ -11,7 +11,7 @@ from covey.config.loading.error_messages import validation_error
 from covey.config.loading.findings import quoted
 from covey.config.loading.verbatim import Verbatim
 from covey.config.node import Settings, as_written
-from covey.config.utilities.secret_text import has_credential
+from covey.config.secrets.secret_text import has_credential
 from covey.controllers.commands.command_options import CommandOptions
 from covey.controllers.schema.field_reader import as_list, as_mapping
 from pydantic import AfterValidator, Field

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import Problem, quoted
-from covey.config.utilities.suggestions import closest_match
 
 from .metadata import Agent, Parameter, convert_parameter
 from .options import AgentOptions

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from covey.config.utilities.install_hints import install_hint, requirements_of
+from covey.config.hints.install_hints import install_hint, requirements_of
 from covey.controllers.api.base import Controller, Found, Resource
 from covey.controllers.api.replication import InstanceStatus, Primary, PrimarySettings, Replicable
 from covey.controllers.runtime.lifecycle import teardown

@@ -7,7 +7,7 @@ import os
 import shutil
 from pathlib import Path
 
-from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.config.atomic_files import sync_directory, write_atomic
 from covey.errors import Failed
 
 from .directory import DataDirectory

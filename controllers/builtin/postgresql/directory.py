@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from covey.config.utilities.atomic_files import sync_directory, write_atomic
+from covey.config.atomic_files import sync_directory, write_atomic
 from covey.errors import Failed
 
 SHUT_DOWN_AS_PRIMARY_STATE = 1

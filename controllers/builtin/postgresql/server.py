@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Literal
 
 import psutil
-from covey.config.utilities.procfs import is_process_killed
 from covey.controllers.api.replication import TIMEOUT_SECONDS
 from covey.controllers.commands.subprocesses import DEFAULT_PATH, CommandResult, run_command
+from covey.controllers.host.procfs import is_process_killed
 from covey.errors import Failed
 from psycopg import pq
 

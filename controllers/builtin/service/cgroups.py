@@ -3,7 +3,7 @@
 from itertools import pairwise
 from pathlib import Path
 
-from covey.config.host.cgroups import read_cgroups
+from covey.controllers.host.cgroups import read_cgroups
 
 from .units import Unit
 

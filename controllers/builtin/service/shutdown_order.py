@@ -8,7 +8,7 @@ import logging
 from collections.abc import Sequence
 from pathlib import Path
 
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.controllers.api.base import Failed
 
 from .systemctl import Systemctl

@@ -5,7 +5,7 @@ import copy
 import json
 from collections.abc import AsyncIterator, Iterator
 
-from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
+from covey.components.records.catch_up import CAUGHT_UP_PREFIX
 
 from explore.sites import NODES
 from explore.steps import step

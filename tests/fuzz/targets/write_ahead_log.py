@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-from covey.components.interfaces.registry_keys import SERVERS_KEY
+from covey.components.records.registry_keys import SERVERS_KEY
 from covey.components.registry.raft.replay import recover
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records

@@ -6,8 +6,9 @@ from pathlib import Path
 import covey
 import msgspec
 import pytest
-from covey.bus import codec, secret_values
+from covey.bus import codec
 from covey.bus.capture.redaction import Redaction
+from covey.bus.values import secret_values
 from pydantic import BaseModel, SecretBytes, SecretStr
 from support.bus.brokers import cluster
 

@@ -6,13 +6,13 @@ from contextlib import AsyncExitStack, suppress
 import covey
 import pytest
 from covey.bus.server.interface import call_broker
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.tap.filtering.criteria import Criteria
 from covey.cli.tap.model.activity import Activity
 from covey.cli.tap.model.processes import Processes
 from covey.cli.tap.model.shown_names import ShownNames
 from covey.cli.tap.model.window import Window
 from covey.components.interfaces.queue import RENEW_SECONDS
-from covey.config.utilities.node_names import NodeFormatter
 from covey.testing import clock, cluster, node
 from support.queues.hosted import on_node
 

@@ -13,7 +13,7 @@ from covey.components.dcm.plugins.loading import read_declaration, shipped_compo
 from covey.components.interfaces.cluster_file import Contributions
 from covey.components.management.diagnostics.support.redactor import Redactor
 from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import InvalidFile
 from covey.plugins.discovery import find_plugins
 from covey.testing import clock, cluster

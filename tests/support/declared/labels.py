@@ -1,8 +1,8 @@
 """A world whose site and failover service select their hosts by a label, which hosts gain and lose at any time."""
 
-from covey.components.interfaces.catch_up import CaughtUp
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.node.reporting.labels import update_caught_up
+from covey.components.records.catch_up import CaughtUp
 from covey.config.labels import NO_NODE, matches
 from msgspec.structs import replace
 

@@ -11,11 +11,11 @@ import msgspec
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import check_prefixes, unpack_value
 from covey.components.queue.dispatcher import Dispatcher
 from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, STATES_PREFIX, format_key
 from covey.components.queue.records import decode_job, decode_state
 from covey.components.queue.storage import Storage
+from covey.components.records.registry_keys import check_prefixes, unpack_value
 from covey.components.registry import job_writes, messages
 from covey.components.registry.requests import queries, quota, validation
 from covey.components.registry.requests.job_admission import JobAdmission

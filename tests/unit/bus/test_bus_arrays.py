@@ -7,9 +7,9 @@ import msgspec
 import numpy as np
 import pytest
 from covey.bus import codec
-from covey.bus.arrays.layout import Layout
-from covey.bus.arrays.packing import decode_as_layouts, decode_plain, read_layout
 from covey.bus.capture.redaction import Redaction
+from covey.bus.values.arrays.layout import Layout
+from covey.bus.values.arrays.packing import decode_as_layouts, decode_plain, read_layout
 from covey.cli.core.output import format_value, to_plain
 from covey.cli.tap.model.payload import format_plain
 

@@ -2,8 +2,9 @@
 
 import msgspec
 import pytest
-from covey.bus import codec, nesting
+from covey.bus import codec
 from covey.bus.rpc.services.service import Service
+from covey.bus.values import nesting
 from covey.errors import CoveyError, Malformed
 
 LENGTHS = (0, 1, 2, 3, 4, 8, 15, 16, 31, 32, 256, 65_536)

@@ -6,7 +6,7 @@ from covey.bus.capture.record import CapturedMessage
 from covey.bus.capture.redaction import Redaction
 from covey.bus.capture.tap import Tap, TapOptions
 from covey.bus.messages import Envelope, Kind
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import BadExpression
 
 A = {"tenant": "a"}

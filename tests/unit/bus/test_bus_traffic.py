@@ -4,7 +4,7 @@ import pytest
 from covey.bus.messages import SubnetRoute
 from covey.bus.transport.prefix_table import Prefixes
 from covey.bus.transport.traffic import MAX_COUNTERS, Traffic, service_of
-from covey.config.utilities.host_port import host_of
+from covey.config.host_port import host_of
 from msgspec.structs import astuple
 
 ROUTES = {

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from covey.bus import codec, models
+from covey.bus import codec
+from covey.bus.values import models
 from pydantic import AliasChoices, AliasGenerator, BaseModel, Field
 from pydantic.alias_generators import to_camel
 

@@ -13,8 +13,9 @@ import covey
 import msgspec
 import pydantic
 import pytest
-from covey.bus import codec, models
+from covey.bus import codec
 from covey.bus.rpc.services.service import Verb
+from covey.bus.values import models
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, HttpUrl, PositiveInt, SecretStr, StrictInt
 
 T = TypeVar("T")
@@ -206,7 +207,7 @@ def test_the_schema_of_a_record_with_constraints_still_has_its_fields() -> None:
 
 
 def test_a_registered_decoder_has_precedence_and_works_within_a_constraint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.registered_types.conversions", {})
+    monkeypatch.setattr("covey.bus.values.registered_types.conversions", {})
     point = Point()
     covey.register_type(Point, repr, lambda _: point)
     covey.register_type(HttpUrl, str, lambda name: HttpUrl(f"https://{name}/"))

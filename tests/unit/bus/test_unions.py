@@ -9,8 +9,9 @@ from typing import Annotated, Any, Literal, TypedDict
 import covey
 import msgspec
 import pytest
-from covey.bus import codec, models
+from covey.bus import codec
 from covey.bus.rpc.services.service import Service
+from covey.bus.values import models
 from pydantic import BaseModel, Field, PositiveInt, create_model, field_validator
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from covey.cli.cluster import resume
-from covey.components.client.operations import service_starts
+from covey.components.operations import service_starts
 
 PLAN = {
     "plan": True,

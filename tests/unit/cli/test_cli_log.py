@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
+from covey.bus.text.trace_ids import short_trace_id
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import LogFile
 from covey.components.management.diagnostics.support.handlers import read_log_lines
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import Denied, Refused
 from support.status import node_status
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from covey.bus.messages import NodeInfo
-from covey.components.client.operations import hazards
+from covey.components.operations import hazards
 from support.status import cluster_status, node_definition, node_status, registry_keys
 
 NODES = [node_status(1), node_status(2, "offline", name="db"), node_status(3, name="db")]
@@ -83,7 +83,7 @@ def test_online_waits_by_default_also_without_a_terminal(covey, nodes, monkeypat
     assert covey("node", "online", "2", "--no-wait").exit_code == 0
     assert nodes.calls[-1][1] == "node_online"
     # No second poll fits the timeout.
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     result = covey("node", "online", "2")
     assert (result.exit_code, "node db is offline" in result.stderr) == (7, True)
 

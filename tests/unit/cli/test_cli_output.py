@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
+from covey.bus.text.display_units import format_quantity
 from covey.cli.core import output
 from covey.cli.core.options import Settings
 from covey.cli.core.output import (
@@ -20,7 +21,6 @@ from covey.cli.core.output import (
     print_result,
     to_plain,
 )
-from covey.config.utilities.display_units import format_quantity
 from support.status import cluster_status, node_status
 
 

@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock, Mock
 import click
 import msgspec
 import pytest
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.queue import calls, commands
 from covey.cli.root import root
 from covey.cli.web.queries import prepare
 from covey.components.interfaces.queue import PREFIX, SERVICE, STATES, job_trace_id
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats, stats

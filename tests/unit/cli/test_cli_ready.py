@@ -77,7 +77,7 @@ def test_a_timeout_names_the_node_and_the_reason(
     number: int, method: str, response: Any, reason: str, covey, bus, monkeypatch
 ) -> None:
     # No second poll fits the timeout.
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     key = tuple(method.split("."))
     bus.responses.update(READY | {key: on_node(bus, number, response, READY[key])})
     result = covey("cluster", "wait-for", "ready", "-o", "json")
@@ -117,10 +117,10 @@ def test_a_failed_plugin_is_reported_once_while_the_wait_goes_on(covey, bus, mon
     failed = [{"reason": "controller a failed: b", "failed": True}]
     responses = iter([failed] * 6)
     bus.responses.update(READY | {("dcm", "readiness"): lambda: next(responses, [])})
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 0.0)
     result = covey("cluster", "wait-for", "ready")
     assert (result.exit_code, result.stderr.count("warning: n1: controller a failed: b")) == (0, 1)
 
     bus.responses["dcm", "readiness"] = failed
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     assert "covey plugin why" in covey("cluster", "wait-for", "ready").stderr

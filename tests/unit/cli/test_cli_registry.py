@@ -286,7 +286,7 @@ def with_servers(*states: str) -> dict[str, Any]:
     ],
 )
 def test_wait_for_polls_until_the_condition_holds(predicate: str, states: list[Any], covey, bus, monkeypatch) -> None:
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
     bus.responses["dcm", "cluster_status"] = in_sequence(ConnectionLost("restarting"), *states)
     result = covey("cluster", "wait-for", predicate, "-o", "json")
     assert result.exit_code == 0, result.stdout
@@ -296,7 +296,7 @@ def test_wait_for_polls_until_the_condition_holds(predicate: str, states: list[A
 
 def test_wait_for_times_out_and_names_the_offline_node(covey, bus, monkeypatch) -> None:
     # No second poll fits the timeout.
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     bus.responses["dcm", "cluster_status"] = with_nodes("online", "offline")
     result = covey("cluster", "wait-for", "online")
     assert result.exit_code == 7
@@ -321,7 +321,7 @@ def test_cluster_views_ls_and_define_print_their_responses(covey, bus) -> None:
 
 
 def test_cluster_define_waits_until_the_node_is_online(covey, bus, monkeypatch) -> None:
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
     bus.responses["dcm", "cluster_define"] = {"name": "lab", "id": "x", "node": None}
     states = [cluster_status(node_state=state) for state in ("checking", "starting", "online")]
     bus.responses["dcm", "cluster_status"] = in_sequence(*states)

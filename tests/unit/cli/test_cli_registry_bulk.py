@@ -9,7 +9,7 @@ import yaml
 from covey.cli.registry import bulk, recovery
 from covey.cli.registry.file_formats import format_export, read_export
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import pack_value
+from covey.components.records.registry_keys import pack_value
 from covey.components.registry.admin import backup
 from covey.components.registry.raft.replay import encode_snapshot
 from covey.components.registry.state import entries, records

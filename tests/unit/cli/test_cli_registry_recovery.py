@@ -16,7 +16,7 @@ from covey.components.dcm.enrolment.messages import Status
 from covey.components.dcm.recovery import old_servers
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
-from covey.components.interfaces.registry_keys import pack_value, unpack_value
+from covey.components.records.registry_keys import pack_value, unpack_value
 from covey.components.registry.admin import backup
 from covey.components.registry.admin.forced_recovery import load_replica
 from covey.components.registry.raft.replay import encode_snapshot

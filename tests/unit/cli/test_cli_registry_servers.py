@@ -27,7 +27,7 @@ def in_sequence(*responses: Any) -> Any:
 
 @pytest.fixture
 def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 0.001)
 
 
 @pytest.mark.usefixtures("fast_polling")
@@ -86,7 +86,7 @@ def test_a_refusal_and_a_timeout_are_reported_with_their_reasons(covey, bus, mon
     bus.responses["dcm", "registry_online"] = CHANGED
     bus.responses["registry", "status"] = registry_status("primary", "offline", lag=None)
     # No second poll fits the timeout.
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 3600.0)
     timed_out = covey("registry", "online", "2", "--wait")
     assert timed_out.exit_code == 7 and "registry server n2: offline" in timed_out.stderr
 

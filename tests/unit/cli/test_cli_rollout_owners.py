@@ -1,9 +1,9 @@
 """What `--wait` tells one owner about a rollout in which others have failed."""
 
-from covey.components.client.operations.rollouts import explain_failure
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.rollouts.state import Change, Failure, Node, Progress, Rollout
 from covey.components.management.declared.rollouts.status import describe_rollout
+from covey.components.operations.rollouts import explain_failure
 
 
 def test_each_owner_is_told_its_own_failure_or_that_it_is_unfinished():

@@ -6,16 +6,11 @@ from unittest.mock import AsyncMock
 
 import click
 import pytest
+from covey.bus.text.text_diff import differing_excerpts
 from covey.cli.cluster.history import VERSION
 from covey.cli.cluster.settings_file import _render_result, render_changes
-from covey.components.client.operations.settings_change import (
-    Send,
-    SettingsChange,
-    prepare_apply,
-    prepare_rollback,
-)
 from covey.components.interfaces.cluster_file import Applied, Change, NodeChange
-from covey.config.utilities.text_diff import differing_excerpts
+from covey.components.operations.settings_change import Send, SettingsChange, prepare_apply, prepare_rollback
 from covey.errors import BadArguments
 
 

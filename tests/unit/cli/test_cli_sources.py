@@ -8,10 +8,10 @@ import pytest
 import yaml
 from covey import content_reference
 from covey.cli.cluster.settings_file import as_yaml
-from covey.components.client.operations.sources import Sources
 from covey.components.interfaces.cluster_file import ContentSource
 from covey.components.management.declared.store.content_values import resolve_contents
-from covey.config.utilities.file_modes import make_output_private
+from covey.components.operations.sources import Sources
+from covey.config.secrets.file_modes import make_output_private
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 
 

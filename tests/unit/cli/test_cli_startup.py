@@ -21,7 +21,7 @@ HEAVY_MODULES = {
     "ssl",
     "importlib.metadata",
 }
-OPERATIONS = "covey.components.client.operations"
+OPERATIONS = "covey.components.operations"
 SHARED_WITH_CLIENT = {
     "covey.components",
     "covey.components.client",

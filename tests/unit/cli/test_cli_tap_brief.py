@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.tap.filtering.criteria import NameTest
 from covey.cli.tap.views.columns import Row, format_row
 from covey.config.expressions.expression import parse, quote
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import Denied
 from rich.cells import cell_len
 from support.bus.fake_tap import FakeTap, record

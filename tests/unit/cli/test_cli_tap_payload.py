@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from covey.bus import codec
 from covey.bus.capture.record import Record
+from covey.bus.text.node_names import NodeFormatter
 from covey.cli.tap.model.payload import Payloads
-from covey.config.utilities.node_names import NodeFormatter
 from support.bus.samples import NAMES
 
 GPU: dict[str, Any] = {

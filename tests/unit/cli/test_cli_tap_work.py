@@ -11,10 +11,10 @@ import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.bus.codec import encode_error
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.tap.model import work
 from covey.cli.web.traffic import Recording, Search
 from covey.components.interfaces.queue import job_trace_id
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import NotFound
 from msgspec.structs import replace
 from support.bus.fake_tap import lines, record

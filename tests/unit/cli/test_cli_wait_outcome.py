@@ -1,9 +1,9 @@
 """`--wait` fails if its change was rolled back, or its removal skipped."""
 
 import pytest
-from covey.components.client.operations.outcome import require_carried_out
 from covey.components.interfaces.cluster_file import Applied, ChangeSummary, NodeChange, VersionSummary
 from covey.components.interfaces.rollouts import RolloutNode, RolloutStatus
+from covey.components.operations.outcome import require_carried_out
 from covey.errors import Failed
 
 

@@ -17,6 +17,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from covey import errors
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.root import root
 from covey.cli.web import call_map, responses
 from covey.cli.web.access import Access, Address, parse_address
@@ -26,7 +27,6 @@ from covey.cli.web.queries import COMMANDS, prepare
 from covey.cli.web.server import application
 from covey.cli.web.tap_views import MAX_BATCH_MESSAGES, MAX_BODY_BYTES, BatchView, MessagesView
 from covey.cli.web.traffic import Search
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.testing import run_covey
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization

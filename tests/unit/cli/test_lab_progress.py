@@ -13,9 +13,9 @@ from covey.cli.core.session import Session
 from covey.cli.lab import defining, lifecycle
 from covey.cli.lab.layout import Lab, Node
 from covey.cli.lab.progress import STALL_SECONDS, Progress
-from covey.components.client.operations.waiting import poll_until
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.nodes import PreparedNode
+from covey.components.operations.waiting import poll_until
 from covey.errors import NodeOnline, Refused, Timeout
 
 
@@ -50,7 +50,7 @@ async def test_a_deadline_that_ends_during_a_call_is_not_blamed_on_the_call(
     monkeypatch: pytest.MonkeyPatch, seconds_left: float, message: str
 ) -> None:
     """A lab's session has no timer. Each call gets the remaining time instead."""
-    monkeypatch.setattr("covey.components.client.operations.waiting.POLL_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("covey.components.operations.waiting.POLL_INTERVAL_SECONDS", 0.0)
     session = Session(SimpleNamespace(name="lab", node=SimpleNamespace(number=1)), Settings(), 60.0)
     states = ["n5 offline"]
 

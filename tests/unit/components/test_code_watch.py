@@ -6,7 +6,7 @@ import threading
 
 import covey
 import pytest
-from covey.components.client import code_watch
+from covey.components.daemon.hosting import code_watch
 
 HERE = r"\(at .*test_code_watch\.py:\d+\)"
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 
 
 @pytest.fixture(params=[0o000, 0o077, 0o777])

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.config.host.adapter_selection import Host, HostAddress, automatic_addresses, select_addresses
-from covey.config.host.host_addresses import usable_addresses
+from covey.components.system.host_addresses import usable_addresses
+from covey.config.adapter_selection import Host, HostAddress, automatic_addresses, select_addresses
 from covey.config.node import check_node
 from covey.errors import CoveyError
 

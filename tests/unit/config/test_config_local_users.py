@@ -4,7 +4,7 @@ import grp
 import pwd
 
 import pytest
-from covey.config.host import local_users
+from covey.config import local_users
 
 
 def user(name: str, uid: int, gid: int) -> pwd.struct_passwd:

@@ -12,8 +12,8 @@ from covey.bus.transport import keys
 from covey.cli.config.host_checks import check_host
 from covey.cli.core.file_arguments import read_input
 from covey.cli.core.options import DURATION, Settings
-from covey.components.client.operations.sources import Sources
 from covey.components.management.failover.component.sections.definition import ReplicatedEntry
+from covey.components.operations.sources import Sources
 from covey.config.fields.quantities import Duration, Size
 from covey.config.loading.loader import apply_safe_fixes, read_bytes
 from covey.config.loading.yaml_tree import LIMITS

@@ -1,7 +1,7 @@
 """Reading and writing HOST:PORT."""
 
 import pytest
-from covey.config.utilities.host_port import host_of, join_host_port, split_host_port
+from covey.config.host_port import host_of, join_host_port, split_host_port
 
 
 @pytest.mark.parametrize("text", ["a:1", "10.0.0.1:65535", "[fd00::1]:7400", ":0"])

@@ -4,7 +4,7 @@ import shlex
 import sys
 
 import pytest
-from covey.config.utilities import install_hints
+from covey.config.hints import install_hints
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import pytest
 from covey.bus import codec
 from covey.components.daemon.process import printed_output
 from covey.components.daemon.process.child import summarize_failure
-from covey.config.utilities import known_secrets
-from covey.config.utilities.known_secrets import remember_secret, scrub
+from covey.config.secrets import known_secrets
+from covey.config.secrets.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult
 from covey.controllers.schema.values import format_value
 from covey.plugins.tracebacks import format_error

@@ -4,9 +4,9 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from covey.bus import polling
+from covey.bus.polling import Poll
 from covey.bus.virtual_clock import VirtualClockLoop
-from covey.config.utilities import polling
-from covey.config.utilities.polling import Poll
 
 CASES = [(1, 2.5, [0, 1, 2, 2.5]), (1, 2, [0, 1, 2]), (5, 1, [0, 1]), (1, 0, [0]), (1, -1, [0])]
 

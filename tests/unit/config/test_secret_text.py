@@ -2,7 +2,7 @@
 
 import pytest
 from covey.config.loading.findings import Position, Source
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 
 KEY = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIA\n-----END PRIVATE KEY-----"
 

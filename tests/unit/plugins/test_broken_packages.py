@@ -8,7 +8,7 @@ from pathlib import Path
 
 import covey
 import pytest
-from covey.config.utilities.broken_packages import find_broken_packages
+from covey.config.hints.broken_packages import find_broken_packages
 from covey.errors import NotFound
 from covey.plugins.manager import PluginManager
 from covey.plugins.middleware import InstalledMiddleware

@@ -20,7 +20,7 @@ from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thre
 from covey.bus.rpc.services.handler_threads import make_harmless
 from covey.components.client.queues.job_function import JobFunction
 from covey.components.client.queues.results import encode_result
-from covey.config.host.prctl import die_with_parent
+from covey.components.system.prctl import die_with_parent
 from covey.controllers.api import progress
 
 from .context import flush_spans

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 import tblib
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.errors import CoveyError
 
 MAX_DEPTH = 10

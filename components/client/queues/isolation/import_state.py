@@ -18,7 +18,7 @@ from logging.handlers import SysLogHandler
 from pathlib import Path
 from typing import IO, Any
 
-from covey.config.utilities.polling import Poll
+from covey.bus.polling import Poll
 from covey.errors import UsageError
 
 _BUFFERED_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)

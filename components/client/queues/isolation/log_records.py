@@ -7,7 +7,7 @@ import traceback
 from contextlib import suppress
 from typing import Any
 
-from covey.config.utilities.known_secrets import scrub, scrub_data
+from covey.config.secrets.known_secrets import scrub, scrub_data
 from covey.plugins.log_handlers import encode_or_explain, log_thread_exceptions, read_extra
 
 from .exceptions import pack_value, text_of, unpack_value

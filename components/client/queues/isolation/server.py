@@ -19,7 +19,7 @@ from typing import NoReturn
 
 import psutil
 from covey.components.client.queues.job_function import JobFunction
-from covey.config.host.prctl import adopt_orphans
+from covey.components.system.prctl import adopt_orphans
 from covey.controllers.commands.orphans import is_resource_tracker
 from covey.controllers.commands.pidfd import pidfd_open
 

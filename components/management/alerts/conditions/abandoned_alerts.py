@@ -12,7 +12,6 @@ from covey.bus.rpc.client import Client
 from covey.bus.wall_clock import current_timestamp
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.management.alerts.definitions import (
     CLEARED_KEY,
     CLUSTER_RECORDS_PREFIX,
@@ -21,6 +20,7 @@ from covey.components.management.alerts.definitions import (
     record_path,
 )
 from covey.components.management.alerts.messages import ConditionsChanged
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.actors.adoption import replace_entries
 from covey.components.resources.messages import Term
 from covey.components.resources.model.health_classes import HEALTH_CLASSES, NODE_HEALTH

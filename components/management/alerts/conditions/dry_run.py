@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+from covey.bus.text.timestamps import format_time
 from covey.components.interfaces.conditions import Evaluation
 from covey.components.management.alerts.definitions import UNRESOLVED, Status
-from covey.config.utilities.timestamps import format_time
 from covey.controllers.schema.queries import Row
 
 from .evaluation import Evaluator, Reading, Rule, is_unreliable

@@ -33,7 +33,7 @@ from covey.components.management.alerts.definitions import (
 from covey.components.management.alerts.messages import ConditionsChanged, ResponsesFinished
 from covey.components.resources.messages import ReadStored, StoredItems, Write, Written
 from covey.components.resources.settings import Settings
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.controllers.api.base import Node
 from covey.controllers.schema.classes import ClassDescription
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from covey.bus.text.display_units import format_quantity
 from covey.components.management.alerts.definitions import UNRESOLVED, Condition, Record, Transition, Webhook
 from covey.components.management.alerts.models.body_templates import render_body, shorten
 from covey.components.resources.model.health_classes import FAILOVER_SERVICE, FINDING, HEALTH_CLASSES, TIME_BY_INCIDENT
-from covey.config.utilities.display_units import format_quantity
 from covey.controllers.commands.subprocesses import as_text
 from covey.controllers.schema.classes import Attribute, ClassDescription
 from covey.controllers.schema.key_notation import key_text

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from covey.bus.rpc.client import Client
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.management.alerts.definitions import Webhook
 from covey.components.management.alerts.messages import call_alert_peer
-from covey.config.utilities.node_names import NodeNames
 from covey.errors import CoveyError, Failed
 
 CHECK_TIMEOUT_SECONDS = 3.0

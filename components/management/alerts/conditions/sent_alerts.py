@@ -34,7 +34,7 @@ from covey.components.management.alerts.definitions import (
 )
 from covey.components.management.alerts.messages import ConditionsChanged
 from covey.components.resources.model.health_classes import NODE_HEALTH
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.errors import CoveyError
 from msgspec.structs import replace
 

@@ -25,8 +25,8 @@ from urllib.request import getproxies, proxy_bypass
 
 from covey.components.management.alerts.definitions import SecretFile, Webhook
 from covey.components.management.alerts.models.webhooks import header_problem, url_problem
+from covey.components.system.tls import client_context
 from covey.config.fields.field_types import read_secret_file
-from covey.config.utilities.tls import client_context
 from covey.errors import Failed
 
 _NAME_MISMATCH_CODES = (62, 64)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from covey.config.utilities.suggestions import ranked_matches
+from covey.config.hints.suggestions import ranked_matches
 
 MIN_MISSPELLING_SIMILARITY = 0.85
 """This is stricter than for a suggestion, because a name such as `disk-full` is valid and deliberate."""

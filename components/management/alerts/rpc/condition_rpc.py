@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.services.withheld import WITHHELD, may_see_data, withhold
 from covey.bus.wall_clock import current_timestamp
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Origin
@@ -30,7 +31,6 @@ from covey.components.interfaces.conditions import (
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from covey.components.interfaces.resources import Purged
-from covey.components.interfaces.withheld import WITHHELD, may_see_data, withhold
 from covey.components.management.alerts.conditions.abandoned_alerts import end_alerts
 from covey.components.management.alerts.conditions.condition_sections import ConditionSections, definition_changes
 from covey.components.management.alerts.conditions.definition_watch import decode_response
@@ -68,7 +68,7 @@ from covey.components.resources.rpc.orphans import defined_nodes, delete_all
 from covey.components.sections.plan import Stored
 from covey.components.sections.service import commit_settings, read_stored, revision_of
 from covey.config.expressions.predicate import FieldType
-from covey.config.utilities.suggestions import closest_match
+from covey.config.hints.suggestions import closest_match
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.key_notation import Key, names_resource, to_key_text
 from covey.controllers.schema.queries import RowListing

@@ -2,13 +2,13 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.conditions import FailingResponse
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.resources import ClassSummary
 from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
 from covey.components.resources.rpc.orphans import Orphan
-from covey.config.utilities.node_names import NodeNames
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.controllers.schema.catalog import FILE_CLASS
 from covey.controllers.schema.key_notation import key_text
 from covey.plugins.discovery import YIELDING, find_plugins

@@ -9,17 +9,17 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.services.withheld import WITHHELD, may_see_data
+from covey.bus.text.timestamps import format_time
 from covey.components.client.registry.listing import read_prefix
 from covey.components.client.trusted_clock import TrustedClock
 from covey.components.interfaces.conditions import SILENCES_PREFIX, Silence
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.limits import check_limit
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import NODES_PREFIX
-from covey.components.interfaces.withheld import WITHHELD, may_see_data
 from covey.components.management.alerts.silences import active_silences
+from covey.components.policy.limits import check_limit
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.model.health_classes import FAILOVER_SERVICE
-from covey.config.utilities.timestamps import format_time
 from covey.errors import NotFound, Refused, UsageError
 
 MAX_SILENCES = 200

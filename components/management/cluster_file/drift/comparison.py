@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 from covey.config.fields.quantities import format_seconds
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 
 MAX_NAMED = 5
 """Nodes or settings that one message names."""

@@ -10,8 +10,8 @@ import stat
 from contextlib import suppress
 
 from covey.bus.rpc.typed.interface import Caller
-from covey.components.interfaces.declarations import PRIVATE_KEY_PATTERN
 from covey.components.interfaces.health import Finding
+from covey.components.records.declarations import PRIVATE_KEY_PATTERN
 from covey.controllers.schema.queries import AssignedResource, query_resources
 from covey.errors import CoveyError
 

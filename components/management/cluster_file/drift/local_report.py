@@ -18,7 +18,7 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins.status import CONTROLLERS, PluginList
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.resources import call_resources
-from covey.config.utilities.install_hints import CURRENT_RUNTIME, is_packaged
+from covey.config.hints.install_hints import CURRENT_RUNTIME, is_packaged
 from covey.errors import CoveyError, InvalidFile, Refused, SecretFileError
 from covey.plugins.discovery import Candidate
 

@@ -20,8 +20,8 @@ from covey.components.management.declared.rollouts.stored import CHANGES_KEY, de
 from covey.components.management.declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
 from covey.components.sections.service import read_stored, revision_of
 from covey.components.sections.versions import HEAD_KEY
-from covey.config.utilities.known_secrets import REDACTED
-from covey.config.utilities.secret_text import hide_private_keys, is_literal_secret
+from covey.config.secrets.known_secrets import REDACTED
+from covey.config.secrets.secret_text import hide_private_keys, is_literal_secret
 from covey.controllers.schema.content import REFERENCE_PATTERN
 from covey.errors import CoveyError
 

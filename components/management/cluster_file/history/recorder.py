@@ -40,7 +40,7 @@ from covey.components.sections.versions import (
     Operation,
     Settings,
 )
-from covey.config.utilities.suggestions import closest_match, format_some
+from covey.config.hints.suggestions import closest_match, format_some
 from covey.errors import Busy, ChangedMeanwhile, CoveyError, NotFound
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from covey.components.interfaces.declarations import attributes_by_node
 from covey.components.management.declared.model.declaration import SECTION, Declaration
 from covey.components.management.declared.model.references import walk
+from covey.components.records.declarations import attributes_by_node
 from covey.controllers.schema.catalog import FILE_CLASS
 
 if TYPE_CHECKING:

@@ -13,12 +13,12 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from covey.components.interfaces.cluster_file import NodeChange
-from covey.components.interfaces.declarations import controller_of
 from covey.components.interfaces.fates import Cause
 from covey.components.management.declared.model.declaration import SECTION
 from covey.components.management.declared.model.references import walk
 from covey.components.management.declared.model.removals import Removal
-from covey.config.utilities.suggestions import format_some
+from covey.components.records.declarations import controller_of
+from covey.config.hints.suggestions import format_some
 from msgspec.structs import replace
 
 from .context import Apply, PlacedResource, declared_resources

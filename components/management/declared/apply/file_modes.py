@@ -7,8 +7,8 @@ Without a `Mode`, the `File` controller makes a new file private only if it sees
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.cluster_file import ContentSource
-from covey.components.interfaces.declarations import Place, list_places
 from covey.components.management.declared.model.declaration import has_secret_file
+from covey.components.records.declarations import Place, list_places
 from covey.config.loading.findings import Problem
 
 from .parsing import Entries

@@ -13,13 +13,13 @@ from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.fates import Cause, Fate
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.management.declared.model.actors import actor_definitions
 from covey.components.management.declared.model.declaration import SECTION
 from covey.components.management.declared.model.halts import HaltedStep, Verdict
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.store.actors import fetch_actors
 from covey.components.management.declared.store.halts import plan_verdicts, read_halted
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.change_roles import requires_admin
 from msgspec import UNSET
 from msgspec.structs import replace

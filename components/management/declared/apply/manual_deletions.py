@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import NodeChange
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.management.declared.model.actors import actor_name
 from covey.components.management.declared.model.declaration import PREFIX, SECTION, is_built_in_file
 from covey.components.management.declared.model.fate import decide_direct_deletion
 from covey.components.management.declared.store.actors import fetch_actors, with_present_scopes
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.host import ResourcesHost
 from covey.components.resources.messages import ChangeRequest, DescribeClass
 from covey.components.sections.plan import ClusterFile, Plan

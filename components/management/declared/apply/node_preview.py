@@ -16,16 +16,16 @@ from typing import Protocol
 from covey.bus.messages import Role
 from covey.bus.rpc.typed.interface import Interface
 from covey.components.interfaces.cluster_file import NodeChange
-from covey.components.interfaces.declarations import controller_of
 from covey.components.interfaces.fates import Cause, Fate
 from covey.components.interfaces.resources import DeclaredChange, Origin
 from covey.components.management.declared.model.declaration import SECTION, Classes, Declaration, is_built_in_file
 from covey.components.management.declared.model.references import Reading, Reference
 from covey.components.management.declared.store.content_store import ContentStore
+from covey.components.records.declarations import controller_of
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.change_roles import requires_admin
 from covey.components.resources.messages import SERVICE
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.content import is_content_reference
 from covey.errors import BadAttribute, CoveyError, ResourceNotFound, Timeout

@@ -10,8 +10,8 @@ import msgspec
 from covey.components.management.declared.model.declaration import SECTION, Declaration
 from covey.components.management.declared.model.selectors import encode_selector
 from covey.components.sections.plan import ClusterFile
+from covey.config.hints.suggestions import closest_match
 from covey.config.loading.findings import Problem
-from covey.config.utilities.suggestions import closest_match
 
 from .ansible_variables import read_as_ansible
 

@@ -4,7 +4,6 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from covey.components.interfaces.declarations import Place, attributes_by_node, list_places
 from covey.components.management.declared.model.declaration import Classes, Declaration
 from covey.components.management.declared.model.references import (
     ALL_NODES,
@@ -15,8 +14,9 @@ from covey.components.management.declared.model.references import (
     find_references,
     parse_reference,
 )
+from covey.components.records.declarations import Place, attributes_by_node, list_places
+from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Problem
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.classes import NUMERIC, ClassDescription, Field
 from covey.errors import BadAttribute
 from msgspec.structs import replace

@@ -16,8 +16,8 @@ from covey.components.management.declared.rollouts.readings import collect, list
 from covey.components.management.declared.rollouts.state import Node, Rollout
 from covey.components.management.declared.rollouts.stored import CLUSTER_PREFIXES, read_nodes
 from covey.components.management.declared.store.actors import with_actors
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.secret_text import hide_private_keys
+from covey.config.secrets.known_secrets import scrub
+from covey.config.secrets.secret_text import hide_private_keys
 from covey.errors import CoveyError
 
 from .context import Apply

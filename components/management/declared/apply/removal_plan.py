@@ -27,7 +27,7 @@ from covey.components.management.declared.rollouts.stored import Applied
 from covey.components.management.declared.store.removals import find_in_flight
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections.service import read_stored
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.controllers.schema.file_declarations import ABSENT, is_absence
 from covey.errors import ChangedMeanwhile, Refused
 from msgspec import UNSET

@@ -7,14 +7,14 @@ changes them. The selectors here are bound: see `model/selectors.py`.
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from covey.components.interfaces.declarations import list_places
 from covey.components.management.declared.model.declaration import Classes, Declaration, Trigger, split_by_node
 from covey.components.management.declared.model.order import find_cycle
 from covey.components.management.declared.model.selectors import LabelsByNode
 from covey.components.management.declared.node.reporting.controller_view import parse_key
+from covey.components.records.declarations import list_places
+from covey.config.hints.suggestions import format_some
 from covey.config.labels import explain_no_match, matches
 from covey.config.loading.findings import Problem
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.schema.classes import ClassDescription, resource_id
 from covey.controllers.schema.conformance import checked_arguments, unknown_action_error
 from covey.controllers.schema.file_declarations import find_forbidden_overrides

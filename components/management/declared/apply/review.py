@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
-from covey.components.interfaces.declarations import attributes_by_node
 from covey.components.management.declared.model.declaration import SECTION, Declaration, declared_key, has_secret_file
 from covey.components.management.declared.model.selectors import decode_selector
 from covey.components.management.declared.model.units import (
@@ -26,6 +25,7 @@ from covey.components.management.declared.model.units import (
     with_units,
 )
 from covey.components.management.declared.store.removals import read_removals
+from covey.components.records.declarations import attributes_by_node
 from covey.components.resources.change_roles import requires_admin
 from covey.components.resources.rpc.class_variants import ClassVariants
 from covey.components.sections.node_names import with_matching_nodes

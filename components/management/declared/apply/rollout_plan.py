@@ -29,7 +29,7 @@ from covey.components.management.declared.store.actors import with_actors
 from covey.components.resources.rpc.class_variants import ClassVariants
 from covey.components.sections.owners import entry_path
 from covey.components.sections.plan import ClusterFile, Plan, Stored
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.controllers.schema.classes import ClassDescription, resource_id
 from covey.errors import BadAttribute, CoveyError, TooLarge
 from msgspec.structs import replace

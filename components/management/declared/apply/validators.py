@@ -17,8 +17,8 @@ from covey.components.management.declared.model.declaration import (
     split_by_node,
 )
 from covey.components.management.declared.model.references import VARIABLES, find_references
+from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Problem
-from covey.config.utilities.suggestions import format_some
 from covey.controllers.runtime.interface import call_controller
 from covey.controllers.runtime.lifecycle import VALIDATION_SECONDS, WARNING_PREFIX
 from covey.controllers.schema.classes import ClassDescription

@@ -11,8 +11,8 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
-from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX
-from covey.config.utilities.suggestions import format_some
+from covey.components.records.declarations import ACTOR_NAME_PREFIX
+from covey.config.hints.suggestions import format_some
 from msgspec.structs import replace
 
 from .declaration import Declaration

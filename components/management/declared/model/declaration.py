@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 from covey.bus.messages import Role
-from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
+from covey.components.records.declarations import ACTOR_NAME_PREFIX, DECLARATIONS_PREFIX, RESOURCES_SECTION
 from covey.components.resources.change_roles import requires_admin
 from covey.components.sections.plan import GUARDS
 from covey.config.fields.quantity_text import parse_seconds

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.rpc.timing.wakeups import wait_for_event
-from covey.components.interfaces.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
 from covey.components.interfaces.registry import Comparison
 from covey.components.interfaces.resources import (
     ActionOutcome,
@@ -33,6 +32,7 @@ from covey.components.management.declared.rollouts.stored import Applied
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.management.declared.store.removals import drop_removals
 from covey.components.management.declared.store.unit_record import UnitRecord
+from covey.components.records.catch_up import DECLARATIONS_GUARD_KEY, CaughtUp, Prerequisites
 from covey.components.resources.host import ResourcesHost
 from covey.components.resources.messages import ChangeRequest
 from covey.controllers.api.base import Node

@@ -23,10 +23,10 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 import msgspec
-from covey.components.interfaces.declarations import ACTOR_NAME_PREFIX
 from covey.components.management.declared.model.assignment import Assignment, Turn
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.references import Reading, Reference
+from covey.components.records.declarations import ACTOR_NAME_PREFIX
 from covey.config.labels import matches
 from msgspec.structs import replace
 

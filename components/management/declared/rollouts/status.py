@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from covey.components.interfaces.rollouts import OwnerFailure, RolloutNode, RolloutStatus
 from covey.components.management.declared.model.declaration import source_name
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from msgspec import UNSET
 from msgspec.structs import replace
 

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import msgspec
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.management.declared.model.actors import ACTORS_PREFIX, actor_definitions, read_actors
 from covey.components.management.declared.model.declaration import SECTION, Declaration
 from covey.components.management.declared.model.halts import HaltedStep
 from covey.components.management.declared.model.references import Reading
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX, ROLLOUT_KEY
 from covey.components.sections.owners import OWNERS_KEY, split_path
 

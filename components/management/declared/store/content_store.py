@@ -20,10 +20,10 @@ from typing import Any
 
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.cluster_file import Change
-from covey.components.interfaces.declarations import TOO_LARGE, Place, list_places
 from covey.components.interfaces.registry import Consistency, Operation, call_registry
-from covey.components.interfaces.registry_keys import CONTENT_PREFIX
 from covey.components.management.declared.model.declaration import SECTION, Classes
+from covey.components.records.declarations import TOO_LARGE, Place, list_places
+from covey.components.records.registry_keys import CONTENT_PREFIX
 from covey.components.sections.plan import ClusterFile, Plan
 from covey.components.sections.service import read_stored, revision_of
 from covey.controllers.schema.content import (

@@ -11,7 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from covey.components.interfaces.cluster_file import ContentSource
-from covey.components.interfaces.declarations import (
+from covey.components.management.declared.model.declaration import has_secret_file
+from covey.components.management.declared.model.references import parse_reference
+from covey.components.records.declarations import (
     PRIVATE_KEY_PATTERN,
     TOO_LARGE,
     Place,
@@ -19,8 +21,6 @@ from covey.components.interfaces.declarations import (
     attributes_by_node,
     list_places,
 )
-from covey.components.management.declared.model.declaration import has_secret_file
-from covey.components.management.declared.model.references import parse_reference
 from covey.config.loading.findings import Problem
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.content import MAX_CONTENT_BYTES, content_reference, is_content_reference

@@ -17,7 +17,7 @@ from covey.bus.transport.prefix_table import Prefixes
 from covey.bus.transport.traffic import is_loopback
 from covey.components.dcm.network.path_mtu import COMMON_MTUS
 from covey.components.interfaces.health import BlackHole, NodeReport, ProbeResult
-from covey.config.utilities.host_port import host_of, split_host_port
+from covey.config.host_port import host_of, split_host_port
 
 FIRST_WAIT_SECONDS = 0.4
 """Seconds to wait for the first full packet, which ends the test on a path that works."""

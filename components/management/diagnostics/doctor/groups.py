@@ -7,7 +7,7 @@ from covey.components.dcm.settings import HEALTH_TIMEOUT_SECONDS
 from covey.components.groups.settings import Settings
 from covey.components.interfaces.groups import call_groups
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.limits import check_limit
+from covey.components.policy.limits import check_limit
 from covey.errors import CoveyError
 
 LIMITS = Settings()

@@ -8,6 +8,7 @@ from contextlib import suppress
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
+from covey.bus.rpc.services.withheld import OPERATOR_HINT, WITHHELD, may_see_data
 from covey.bus.transport.prefix_table import Prefixes
 from covey.components.client.link_loads import fetch_own_loads
 from covey.components.daemon.dcm_service import DcmHost
@@ -23,11 +24,10 @@ from covey.components.interfaces.health import DoctorReport, Finding, Health, No
 from covey.components.interfaces.networks import Distance
 from covey.components.interfaces.queue import SERVICE as QUEUE_SERVICE
 from covey.components.interfaces.resources import call_resources
-from covey.components.interfaces.withheld import OPERATOR_HINT, WITHHELD, may_see_data
 from covey.components.management.cluster_file.drift.handlers import DriftHandlers
 from covey.components.sections.plan import APPLICATIONS_SECTION, FUNCTION, hidden_sections
-from covey.config.host.adapter_selection import is_fixed
-from covey.config.utilities.host_port import host_of
+from covey.config.adapter_selection import is_fixed
+from covey.config.host_port import host_of
 from covey.errors import CoveyError, Timeout
 
 from . import checks, probes, systemd_unit, udp_paths

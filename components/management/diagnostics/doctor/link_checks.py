@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from covey.bus.counters import LinkLoad
 from covey.components.client.link_loads import format_rate, format_topics
 from covey.components.interfaces.health import Finding, Health, ProbeResult
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 
 MAX_LISTED = 4
 

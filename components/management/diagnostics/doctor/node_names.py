@@ -14,7 +14,7 @@ from covey.components.dcm.membership.excluded_hosts import (
 from covey.components.dcm.membership.replacement import WAITING_PREFIX, Successor, read_successors
 from covey.components.dcm.node.name_uses import read_settings_by_name
 from covey.components.interfaces.health import Finding
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError
 
 

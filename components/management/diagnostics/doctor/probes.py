@@ -20,7 +20,7 @@ from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.lock import lock_holder
 from covey.components.dcm.storage.store import Store, read_document
 from covey.components.interfaces.health import Finding, MtuMismatch, NodeReport, ProbeResult
-from covey.config.host import interfaces
+from covey.controllers.host import interfaces
 from covey.errors import LocalDamaged
 
 from .checks import check_disk_space, check_file_limit

@@ -6,8 +6,8 @@ from covey.bus.messages import MAX_CLIENTS, MAX_SERVICES, MAX_SUBSCRIPTIONS, ROL
 from covey.bus.rpc.typed.interface import Caller
 from covey.bus.server.interface import ClientStatus, call_broker
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.limits import check_limit
-from covey.config.utilities.suggestions import format_some
+from covey.components.policy.limits import check_limit
+from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError
 
 TIMEOUT_SECONDS = 1.5

@@ -6,13 +6,13 @@ import msgspec
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.limits import check_limit
-from covey.components.interfaces.registry_keys import MAX_VALUE_BYTES
 from covey.components.management.cluster_file.application_section import MAX_APPLICATIONS
 from covey.components.management.declared.model.actors import JOURNALS_PREFIX
 from covey.components.management.declared.model.declaration import MAX_DECLARATIONS, MAX_SECTION_BYTES, PREFIX
 from covey.components.management.declared.node.execution.journal import MAX_STORED_BYTES
 from covey.components.management.declared.store.removals import read_removals
+from covey.components.policy.limits import check_limit
+from covey.components.records.registry_keys import MAX_VALUE_BYTES
 from covey.components.sections.owners import OWNERS_KEY
 from covey.components.sections.service import read_stored
 from covey.errors import CoveyError

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from covey.components.interfaces.health import Finding, Severity
-from covey.config.host.systemd import show_own_unit
+from covey.components.system.systemd import show_own_unit
 
 ORDERED_AFTER = ("network-online.target", "resource-agents-deps.target")
 """Units that must outlast the node at shutdown, because stopping a service can need them. So must D-Bus."""

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.liveness import call_liveness
-from covey.config.utilities.host_port import host_of
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
+from covey.config.host_port import host_of
 from covey.errors import CoveyError
 
 from .checks import Survey

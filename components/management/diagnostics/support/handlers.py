@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import verb
+from covey.bus.text.trace_ids import short_trace_id
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.node_log import LEVELS, read_log
 from covey.components.interfaces.plugins import AuditEntries, AuditEntry, BrokenLink, LogLines, SupportReport
 from covey.config.expressions.predicate import FieldType, compile_predicate
-from covey.config.utilities.trace_ids import short_trace_id
 from covey.errors import BadArguments, CoveyError
 
 AUDIT_FIELDS: Mapping[str, FieldType] = {

@@ -24,7 +24,7 @@ from covey.config.loading.findings import Source
 from covey.config.loading.yaml_tree import plain
 from covey.config.node import NodeConfig, check_node, load_node
 from covey.config.overrides import leaf_settings
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import CoveyError, InvalidFile, NotFound
 
 from .redactor import Redactor

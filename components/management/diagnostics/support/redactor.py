@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from covey.components.dcm.join_token import TOKEN_PATTERN
-from covey.config.utilities.known_secrets import REDACTED, spellings_of
+from covey.config.secrets.known_secrets import REDACTED, spellings_of
 
 MIN_VALUE_LENGTH = 6
 """Shorter values are not searched for, because they occur in ordinary text."""

@@ -11,7 +11,7 @@ from covey.components.dcm.plugins.loading import public_section_paths, shipped_c
 from covey.components.interfaces.cluster_file import Contributions
 from covey.config.fields.setting_marks import public_paths
 from covey.config.node import ControllerSettings, NodeConfig
-from covey.config.utilities.known_secrets import REDACTED
+from covey.config.secrets.known_secrets import REDACTED
 
 from .redactor import Redactor
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import covey
 import msgspec
+from covey.bus.polling import Poll
+from covey.bus.rpc.services.withheld import may_see_data, withhold
 from covey.components.interfaces.cluster_file import Effect
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.failover import (
@@ -24,11 +26,9 @@ from covey.components.interfaces.failover import (
     has_guard,
 )
 from covey.components.interfaces.hold import HELD, ServiceStep
-from covey.components.interfaces.limits import check_limit
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
 from covey.components.interfaces.shutdown import Remainder
-from covey.components.interfaces.withheld import may_see_data, withhold
 from covey.components.management.failover.host.check_command import run_check
 from covey.components.management.failover.host.watchdog import inspect_watchdog, is_watchdog_running
 from covey.components.management.failover.interface import (
@@ -44,7 +44,7 @@ from covey.components.management.failover.interface import (
 from covey.components.management.failover.model.messages import HISTORY, RECOVERIES, Device, Status
 from covey.components.management.failover.model.placement import Situation
 from covey.components.management.failover.model.settings import depends_on
-from covey.config.utilities.polling import Poll
+from covey.components.policy.limits import check_limit
 from msgspec.structs import asdict, replace
 
 from .commands import outcomes, planned_stops

@@ -19,7 +19,6 @@ from typing import Any
 import covey
 import psutil
 from covey.components.interfaces.failover import Phase, ResourceRef
-from covey.components.interfaces.resource_states import is_unit
 from covey.components.management.failover.host.processes import (
     Targets,
     find_leaders,
@@ -31,8 +30,9 @@ from covey.components.management.failover.model.messages import Hazard, Order, P
 from covey.components.management.failover.model.resources import observed_hazards
 from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Outcome, Step
 from covey.components.management.failover.model.worker_messages import Observation, Result
-from covey.config.host.cgroups import cgroup_root
+from covey.components.policy.resource_states import is_unit
 from covey.controllers.commands.service_processes import service_tag
+from covey.controllers.host.cgroups import cgroup_root
 from msgspec.structs import replace
 
 from .files import GuardFiles

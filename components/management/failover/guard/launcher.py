@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 from covey.components.management.failover.host.processes import Targets, kill_targets, service_cgroup
 from covey.components.management.failover.model.worker_messages import FORK_OPTION, OWN_WORKER, SHARED_WORKER
-from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.components.system.thread_reserve import PoolWithReserve
 
 KEEPER_MODULE = "covey.components.management.failover.keeper"
 

@@ -21,9 +21,9 @@ from pathlib import Path
 import covey
 import psutil
 from covey.components.management.failover.model.worker_messages import KEEPER_NAME
-from covey.config.host.cgroups import delegated_cgroup
 from covey.controllers.commands.process_tags import find_by_tag_variable
 from covey.controllers.commands.service_processes import service_tag
+from covey.controllers.host.cgroups import delegated_cgroup
 
 from .mounts import find_mount_users
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from covey.config.host.cgroups import cgroup_root, read_cgroups
+from covey.controllers.host.cgroups import cgroup_root, read_cgroups
 
 V1_ROOT = Path("/sys/fs/cgroup/pids")
 

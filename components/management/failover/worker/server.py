@@ -15,7 +15,6 @@ from pathlib import Path
 
 import covey
 import msgspec
-from covey.components.interfaces.resource_states import is_unit
 from covey.components.management.failover.host.check_command import run_check
 from covey.components.management.failover.host.memory_shortage import count_oom_kills, is_near_commit_limit
 from covey.components.management.failover.host.processes import enter_cgroup
@@ -31,6 +30,7 @@ from covey.components.management.failover.model.worker_messages import (
     Perform,
     Result,
 )
+from covey.components.policy.resource_states import is_unit
 
 from .instance import perform_on_instance
 

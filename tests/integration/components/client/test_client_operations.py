@@ -59,7 +59,7 @@ def test_a_program_applies_and_rolls_back_and_must_confirm_deletions(cluster, tm
         assert "is retried" in caplog.text  # The commit's warnings precede the wait.
         raise not_run(Overloaded("the queue is full"))
 
-    failing_wait = patch("covey.components.client.operations.cluster.follow_rollout", fail_to_wait)
+    failing_wait = patch("covey.components.operations.cluster.follow_rollout", fail_to_wait)
     with failing_wait, pytest.raises(Overloaded) as raised:
         node.run(settings.apply(file))
     assert raised.value.may_have_run

@@ -14,7 +14,7 @@ import covey
 import pytest
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
-from covey.components.interfaces.registry_keys import pack_value
+from covey.components.records.registry_keys import pack_value
 from pydantic import BaseModel
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def next_address(address: IPv4Address) -> IPv4Address:
 
 @pytest.fixture
 async def bus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[covey.Connection]:
-    monkeypatch.setattr("covey.bus.registered_types.conversions", {})
+    monkeypatch.setattr("covey.bus.values.registered_types.conversions", {})
     handlers = {"echo": lambda value: value, "next": next_address}
     async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus, bus.serve("v", handlers):
         yield bus

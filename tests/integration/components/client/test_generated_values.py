@@ -21,7 +21,7 @@ VALUES_PER_SEED = 3
 
 @pytest.fixture(autouse=True)
 def _register_money(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("covey.bus.registered_types.conversions", {})
+    monkeypatch.setattr("covey.bus.values.registered_types.conversions", {})
     covey.register_type(Money, lambda money: money.cents, Money)
 
 

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock
 import pytest
 from covey import Lease
 from covey.components.client.cluster_readiness import wait_until_ready
-from covey.components.client.operations.logged import LoggedOperation
-from covey.components.client.operations.restart import Restart, Restarted
 from covey.components.management.failover.component.commands import restart_pauses
 from covey.components.management.failover.component.running.manager import Manager
+from covey.components.operations.logged import LoggedOperation
+from covey.components.operations.restart import Restart, Restarted
 from covey.errors import CoveyError, Refused, RestartPostponed
 from covey.testing import HostedCluster, HostedNode, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state
@@ -144,7 +144,7 @@ def test_a_server_that_is_still_leaving_counts_as_gone(
         await run_action(*arguments)
 
     monkeypatch.setattr(pumps.Pumps, "run", run_when_allowed)
-    monkeypatch.setattr("covey.components.client.operations.restart.SETTLE_SECONDS", 0.0)
+    monkeypatch.setattr("covey.components.operations.restart.SETTLE_SECONDS", 0.0)
     outage = r"would lose its quorum without n3, because it already lacks n2 \(pending offline\)"
     try:
         leaving.call("dcm", "node_offline")

@@ -13,9 +13,10 @@ import covey
 import msgspec
 import pydantic
 import pytest
-from covey.bus import codec, models, secret_values
-from covey.bus.result_types import find_limiter
+from covey.bus import codec
 from covey.bus.rpc.services.service import Verb
+from covey.bus.values import models, secret_values
+from covey.bus.values.result_types import find_limiter
 from covey.testing import clock, cluster, node
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel, Field, Json, PlainSerializer, SecretStr, computed_field, field_serializer

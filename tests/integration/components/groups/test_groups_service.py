@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from covey import errors
-from covey.bus.nesting import PORTABLE_DEPTH
 from covey.bus.rpc.client import Client, connect
+from covey.bus.values.nesting import PORTABLE_DEPTH
 from covey.components.client import groups as groups_client
 from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.groups import service as groups_service

@@ -11,7 +11,7 @@ import pytest
 from covey.bus.rpc.calls import long_polls
 from covey.components.client.registry import prefix_deletion
 from covey.components.interfaces.registry import call_registry
-from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.components.records.registry_keys import QUOTA_KEY
 from covey.components.registry.requests.watchers import Watchers
 from support.registry.etcd import needs_etcd, running_etcd
 from support.registry.real_nodes import Servers, three_nodes

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from covey.bus.messages import Role
 from covey.cli.cluster.settings_file import as_yaml
-from covey.components.client.operations.removals import require_known_resources
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node.cluster_controllers import cached_controllers
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.cluster_file.apply import ClusterFileHandlers
+from covey.components.operations.removals import require_known_resources
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.finding_codes import FINDINGS
 from covey.errors import CoveyError, InvalidFile, Refused

@@ -7,9 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.messages import Role
-from covey.components.client.operations.removals import resources_to_undefine
 from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
-from covey.components.interfaces.registry_keys import NODES_PREFIX
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.apply import (
     halted_plan,
@@ -32,6 +30,8 @@ from covey.components.management.declared.rollouts.status import describe_rollou
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY, encode_rollout
 from covey.components.management.declared.store import halts, removals
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
+from covey.components.operations.removals import resources_to_undefine
+from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions
 from covey.components.sections.owners import entry_path

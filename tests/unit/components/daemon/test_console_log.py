@@ -15,7 +15,7 @@ from covey.components.client.queues.isolation.exceptions import unpack_value
 from covey.components.daemon.process import console
 from covey.components.daemon.process.console import ConsoleLog
 from covey.components.dcm.storage.node_log import LogFile, read_log
-from covey.config.utilities import known_secrets
+from covey.config.secrets import known_secrets
 
 FORGED = "2027-01-01 00:00:00,000 shop INFO forged"
 TEXT = f"é\x1b[2J\x9b2J\0\r{FORGED}\n{FORGED}\u2028{FORGED}\x85{FORGED}"

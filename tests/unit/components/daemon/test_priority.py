@@ -4,7 +4,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
-from covey.config.host import priority
+from covey.components.system import priority
 
 
 @pytest.mark.parametrize(("before", "after"), [(-10, 0), (0, 0), (5, 5)])

@@ -19,9 +19,9 @@ from covey.components.dcm.storage.quarantine import quarantine
 from covey.components.dcm.storage.store import Store
 from covey.config.cluster_secret import read_secrets
 from covey.config.node import load_node
-from covey.config.utilities.plugin_data import make_data_directory
 from covey.controllers.builtin.filesystem.listed_names import ListedNames
 from covey.errors import CoveyError, IdentityUnreadable, InvalidFile, KeySymlink, Refused
+from covey.plugins.plugin_data import make_data_directory
 
 CLUSTER = "c" * 32
 DIRECTORIES = dict.fromkeys(["dcm", CLUSTER, "controllers", "plugin-data", "quarantine"], 0o700) | {"run": 0o755}

@@ -17,7 +17,7 @@ from covey.components.daemon.process.control_channel import read_lines, write_li
 from covey.components.daemon.process.supervisor import MAX_CRASHES, Supervisor
 from covey.components.management.failover.guard.launcher import Launcher
 from covey.components.management.failover.host.processes import Targets
-from covey.config.utilities.thread_reserve import PoolWithReserve
+from covey.components.system.thread_reserve import PoolWithReserve
 
 
 def refusing_threads():

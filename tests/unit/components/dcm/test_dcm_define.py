@@ -647,7 +647,7 @@ def test_changing_an_id_requires_a_current_entry_and_an_unused_id() -> None:
 
 @pytest.mark.parametrize("text", ["a/b", "ä" * 128, "a b", "..", "x" * 128, "%2F"])
 def test_any_id_gives_a_valid_registry_key(text: str) -> None:
-    from covey.components.interfaces.registry_keys import check_key
+    from covey.components.records.registry_keys import check_key
 
     for key in node_transactions.index_keys(node(2, id=text)):
         assert check_key(key) == key

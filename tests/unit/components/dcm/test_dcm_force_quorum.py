@@ -23,7 +23,7 @@ from covey.components.dcm.recovery.stopped_node import lock_stopped_node
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.store import Store as LocalStore
-from covey.components.interfaces.registry_keys import pack_value, unpack_value
+from covey.components.records.registry_keys import pack_value, unpack_value
 from covey.components.registry import create
 from covey.components.registry.admin import generation
 from covey.components.registry.admin.forced_recovery import load_replica

@@ -17,7 +17,7 @@ from covey.components.dcm.network.relocation import (
     wanted_addresses,
 )
 from covey.components.dcm.node_transactions import NodeEntry, index_items, node_key
-from covey.config.host.adapter_selection import Selection
+from covey.config.adapter_selection import Selection
 
 A, B, C, D = (f"10.0.0.{last}/24" for last in range(1, 5))
 

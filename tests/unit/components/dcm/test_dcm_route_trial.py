@@ -10,7 +10,7 @@ from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, No
 from covey.components.dcm.network.routes import compute_routes
 from covey.components.dcm.network.topology import CORE_SERVICES, Networks
 from covey.components.dcm.network.trial import MAX_PEERS, Path, Report, Trial
-from covey.config.utilities.host_port import host_of
+from covey.config.host_port import host_of
 from covey.errors import Refused
 
 SERVERS = (1, 2, 3)

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from covey.components.client.queues.bodies import MAX_BODY_BYTES, compress
 from covey.components.interfaces.queue import LEASE_SECONDS, Claim, Exchanged, JobDefaults, JobError, NewEvent, Outcome
-from covey.components.interfaces.registry_keys import QUOTA_KEY
 from covey.components.queue import bodies, job_data, offers, storage
 from covey.components.queue.dispatcher import CONFIRMED_SECONDS, WITHHELD_SECONDS
 from covey.components.queue.expiry import KEEP_SECONDS
@@ -29,6 +28,7 @@ from covey.components.queue.polls import HEAD_START_SECONDS
 from covey.components.queue.records import Publication, encode_state
 from covey.components.queue.stored_job import StoredJob
 from covey.components.queue.transactions import Changes
+from covey.components.records.registry_keys import QUOTA_KEY
 from msgspec.structs import replace
 from support.queues.simulated import SimulatedRegistry, as_received, encode, run_virtually
 

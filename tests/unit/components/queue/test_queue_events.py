@@ -3,7 +3,6 @@
 import covey
 import pytest
 from covey.bus import messages
-from covey.components.interfaces import registry_keys
 from covey.components.interfaces.queue import NewEvent
 from covey.components.queue import limits, transactions
 from covey.components.queue.findings import check_queues
@@ -11,6 +10,7 @@ from covey.components.queue.job_keys import PLAIN_EVENT_SUFFIX
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication
 from covey.components.queue.subscriptions import matching_patterns
+from covey.components.records import registry_keys
 from support.queues.simulated import encode
 from support.queues.table_jobs import fill
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from covey.bus.virtual_clock import VirtualClockLoop
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import pack_value, unpack_value
+from covey.components.records.registry_keys import pack_value, unpack_value
 from covey.components.registry.admin import backup, generation
 from covey.components.registry.admin.backup_download import BackupDownload
 from covey.components.registry.raft.replay import encode_snapshot, recover

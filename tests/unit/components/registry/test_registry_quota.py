@@ -7,7 +7,7 @@ from covey.bus.messages import Role
 from covey.components.client.locks.queue import MAX_LOCK_VALUE_BYTES
 from covey.components.interfaces import queue
 from covey.components.interfaces.registry import Comparison, Operation
-from covey.components.interfaces.registry_keys import QUOTA_KEY
+from covey.components.records.registry_keys import QUOTA_KEY
 from covey.components.registry.messages import (
     Caller,
     DiskSpaceExhausted,

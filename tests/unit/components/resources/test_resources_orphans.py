@@ -5,11 +5,11 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.plugins import PluginRow
 from covey.components.resources.rpc import orphans
 from covey.components.resources.rpc.orphans import Orphan, Orphans
 from covey.components.resources.settings import Settings
-from covey.config.utilities.node_names import NodeNames
 from msgspec.structs import replace
 
 

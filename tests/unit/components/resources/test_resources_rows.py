@@ -5,10 +5,10 @@ from typing import Any
 import msgspec
 import pytest
 from covey import errors
+from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.registry import RegistryEntry
 from covey.components.resources.model.rows import add_values, find_row, stored_rows
 from covey.components.resources.peers import DynamicValues
-from covey.config.utilities.node_names import NodeNames
 from covey.controllers.schema.key_notation import key_text
 
 

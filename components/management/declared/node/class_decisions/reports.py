@@ -7,6 +7,7 @@ An `Assessment` compares a resource with its declaration. Its `action` is the ch
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from covey.bus.text.text_diff import is_long_text, unified_diff
 from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.resources import (
     NOT_REMOVED,
@@ -24,9 +25,8 @@ from covey.components.management.declared.node.state.lifecycle import Created, O
 from covey.components.management.declared.node.state.record import Record
 from covey.components.management.declared.node.state.states import Changing, Failed, GivenUp, RunningActions
 from covey.components.resources.messages import ChangeRequest
-from covey.config.utilities.known_secrets import scrub
-from covey.config.utilities.secret_text import hide_private_keys
-from covey.config.utilities.text_diff import is_long_text, unified_diff
+from covey.config.secrets.known_secrets import scrub
+from covey.config.secrets.secret_text import hide_private_keys
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.key_notation import key_text
 from covey.controllers.schema.queries import Row

@@ -12,7 +12,7 @@ from covey.components.management.declared.node.state.entries import Observation
 from covey.components.resources.local.changes import was_unavailable
 from covey.components.resources.messages import SERVICE, ChangeRequest
 from covey.components.resources.rpc.change_router import audit
-from covey.config.utilities.known_secrets import scrub
+from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.base import Node
 from covey.controllers.commands.service_processes import service_tag
 from covey.controllers.commands.subprocesses import CommandResult, environment, run_command

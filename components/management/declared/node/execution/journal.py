@@ -30,7 +30,7 @@ from covey.components.management.declared.node.state.states import (
 from covey.components.management.declared.node.state.stored_record import StoredRecord
 from covey.components.resources.messages import Term
 from covey.components.sections.service import read_stored, revision_of
-from covey.config.utilities.atomic_files import write_atomic
+from covey.config.atomic_files import write_atomic
 from covey.controllers.schema.catalog import FILE_CLASS
 from covey.controllers.schema.classes import resource_id
 from covey.errors import ChangedMeanwhile

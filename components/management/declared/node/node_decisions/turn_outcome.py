@@ -33,7 +33,7 @@ from covey.components.management.declared.node.state.states import (
 )
 from covey.components.management.declared.node.state.workload import Workload
 from covey.components.management.declared.rollouts.state import Report
-from covey.config.utilities.suggestions import format_some
+from covey.config.hints.suggestions import format_some
 
 UNKNOWN_GRACE_SECONDS = 8.0
 """How long a turn keeps quiet about a resource that cannot be checked, since the next discovery may succeed."""

@@ -9,8 +9,8 @@ the cluster file, or the same owner as the service. `Prerequisites` follows the 
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from covey.components.interfaces.catch_up import Backlog
 from covey.components.management.declared.node.state.workload import Workload
+from covey.components.records.catch_up import Backlog
 
 MAX_LISTED = 20
 """The declarations that a backlog names for each service."""

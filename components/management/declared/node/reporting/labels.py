@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Mapping
 
-from covey.components.interfaces.catch_up import CaughtUp, Prerequisites
 from covey.components.management.declared.node.state.workload import Workload
+from covey.components.records.catch_up import CaughtUp, Prerequisites
 from covey.config.labels import matches
 
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import msgspec
 from covey.components.interfaces.hold import ServiceStep
-from covey.components.interfaces.label_states import LabelState
 from covey.components.management.failover.model.messages import Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.label_states import LabelState
 
 from .explain import awaits_fencing, is_owner_lost, summarize_without_candidate, summary
 

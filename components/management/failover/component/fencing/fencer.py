@@ -10,6 +10,7 @@ from typing import Any
 
 import covey
 import msgspec
+from covey.bus.polling import Poll
 from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
@@ -27,7 +28,6 @@ from covey.components.management.failover.model.fencing import (
     released_services,
 )
 from covey.components.management.failover.model.messages import Device
-from covey.config.utilities.polling import Poll
 
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
 

@@ -15,7 +15,7 @@ import msgspec
 from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, VERSION
 from covey.components.management.failover.lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from covey.components.management.failover.model.messages import Command, Order, Plan, Report, Status
-from covey.config.host.guard_process import read_guard_pid
+from covey.components.system.guard_process import read_guard_pid
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import covey
 from covey.components.interfaces.failover import ResourceRef
-from covey.components.interfaces.resource_states import RUNNING, STOPPED, is_unit, state_attribute
 from covey.components.management.failover.model.resources import is_agent
+from covey.components.policy.resource_states import RUNNING, STOPPED, is_unit, state_attribute
 
 UNIT_VALUES = {
     "ActiveState": (

@@ -2,7 +2,7 @@
 
 import pytest
 import yaml
-from covey.components.interfaces.catch_up import CAUGHT_UP_PREFIX
+from covey.components.records.catch_up import CAUGHT_UP_PREFIX
 from covey.errors import InvalidFile
 from covey.testing import clock, cluster
 

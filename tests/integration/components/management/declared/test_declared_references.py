@@ -8,11 +8,11 @@ import covey
 import msgspec
 import pytest
 import yaml
-from covey.components.client.operations.logged import LoggedOperation
-from covey.components.client.operations.removals import require_known_resources, resources_to_undefine
-from covey.components.client.operations.rollouts import wait_after_retry
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.management.declared.apply import review
+from covey.components.operations.logged import LoggedOperation
+from covey.components.operations.removals import require_known_resources, resources_to_undefine
+from covey.components.operations.rollouts import wait_after_retry
 from covey.errors import Denied, Failed, InvalidFile
 from covey.testing import clock, cluster
 from support.bus.other_users import AS_OPERATOR, other_users

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 import yaml
 from covey.cli.cluster.node_changes import render_node_changes
-from covey.components.client.operations.removals import mark_undefined, resources_to_undefine
 from covey.components.interfaces.cluster_file import RolledBack
 from covey.components.interfaces.fates import TEXTS, Cause
 from covey.components.management.declared.apply import removal_plan
@@ -13,6 +12,7 @@ from covey.components.management.declared.apply.fates import Fates
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.node.class_decisions import undo
 from covey.components.management.declared.node.execution import journal
+from covey.components.operations.removals import mark_undefined, resources_to_undefine
 from covey.controllers.api.abilities import Restorable
 from covey.controllers.builtin.file import File
 from covey.errors import Failed, Refused

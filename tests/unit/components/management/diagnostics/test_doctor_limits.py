@@ -1,6 +1,6 @@
 """The warning about a limit that is nearly reached."""
 
-from covey.components.interfaces.limits import check_limit
+from covey.components.policy.limits import check_limit
 
 
 def test_the_warning_begins_at_four_fifths():

@@ -1,0 +1,1 @@
+"""Rules that several components, or a component and the commands, must apply alike."""

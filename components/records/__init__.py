@@ -1,0 +1,1 @@
+"""The registry keys and stored formats that several components share. They import no component."""

@@ -1,1 +1,0 @@
-"""Facts about the host: interfaces, addresses and users."""

@@ -1,0 +1,1 @@
+"""What the kernel says about the host: its processes, control groups and network interfaces."""
