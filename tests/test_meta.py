@@ -55,8 +55,6 @@ APPS = Path("apps")
 """`covey.App`, which a third party could have written too."""
 MODEL_COMPONENT = Path("examples/component-tally/src")
 """The manual's model of a component."""
-WIRE_TYPES = {"celery": ("covey.components.interfaces.queue",)}
-"""The private modules that a built-in plugin shares with its client."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "fcntl", "logging", "multiprocessing", "os", "psutil", "random", "secrets",
     "select", "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid", "zmq",
@@ -191,14 +189,14 @@ def test_only_the_registry_imports_the_queue_and_only_for_its_puts() -> None:
 def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
     """Yield what a built-in plugin, `APPS` or `MODEL_COMPONENT` uses of covey, but a third party could not."""
     parent = next((each for each in (BUILTIN_PLUGINS, MODEL_COMPONENT) if path.is_relative_to(each)), Path())
-    plugin, *subpath = path.relative_to(parent).parts
+    subpath = path.relative_to(parent).parts[1:]
     public = {"covey", "covey.__version__", *(f"covey.{name}" for name in covey.__all__)}
     for node in ast.walk(module):
         names = imported_names(path, node)
         match node:
             case ast.ImportFrom(level=level) if level > len(subpath):
                 yield f"{path}:{node.lineno}: a relative import leaves the plugin"
-            case ast.ImportFrom(level=level, module=source) if level or source in WIRE_TYPES.get(plugin, ()):
+            case ast.ImportFrom(level=level) if level:
                 continue
             case ast.Attribute(value=ast.Name(id="covey")):
                 names = [f"covey.{node.attr}"]
@@ -211,7 +209,7 @@ def find_private_uses(path: Path, module: ast.Module) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("package", [BUILTIN_PLUGINS, APPS], ids=str)
-def test_built_in_plugins_and_apps_use_only_public_names_and_their_wire_types(package: Path) -> None:
+def test_built_in_plugins_and_apps_use_only_public_names(package: Path) -> None:
     paths = [path for path in SOURCES if path.is_relative_to(package)]
     assert paths
     assert not [use for path in paths for use in find_private_uses(path, parse_source(path))]

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from covey.bus.rpc.header_context import NO_HEADERS
 from covey.components.client.handler_signature import BodyDecoder, HandlerSignature
+from covey.components.interfaces.queue import job_trace_id
 from covey.errors import UsageError
 
 
@@ -26,6 +27,11 @@ class RunningJob(msgspec.Struct, frozen=True):
     topic: str | None = None
     redelivered: bool = False
     is_unrepeatable: bool = False
+
+    @property
+    def cause(self) -> str:
+        """The trace id of what the handler sends. Code that works for it in another process passes that as `cause`."""
+        return job_trace_id(self.queue, self.id)
 
 
 class JobFunction:

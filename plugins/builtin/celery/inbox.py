@@ -2,7 +2,7 @@
 
 A job's handler only waits for the end of its delivery, so the job stays under the worker's lease until then.
 
-A worker has a fixed number of slots. To change that number, the inbox *retires* the worker and starts another.
+A worker has a fixed number of slots. To change that number, the inbox *retires* its workers and starts others.
 A retired worker takes no more jobs, but keeps those that it has.
 """
 
@@ -17,7 +17,6 @@ from contextvars import copy_context
 from typing import Any
 
 import covey
-from covey.components.interfaces.queue import call_queue, job_trace_id
 
 from .deliveries import Delivery
 from .messages import unpack_message
@@ -25,6 +24,9 @@ from .routing import Binding
 from .sending import TRACE
 
 log = logging.getLogger(__name__)
+
+MAX_SLOTS_PER_WORKER = 1000
+"""The highest `concurrency` of a queue's worker. For more slots, an inbox has several workers."""
 
 MAX_WAITING_MESSAGES = 50_000
 """Beyond this, the oldest event is dropped. Jobs are limited by the slots."""
@@ -69,9 +71,9 @@ class Inbox:
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._listeners: dict[Binding, asyncio.Task[None]] = {}
-        self._worker: asyncio.Task[None] | None = None
+        self._workers: list[asyncio.Task[None]] = []
         self.slots = 0
-        """The slots of the worker that takes jobs, or 0 if there is none."""
+        """The slots of the workers that take jobs, or 0 if there are none."""
 
     @property
     def is_ready(self) -> bool:
@@ -88,7 +90,7 @@ class Inbox:
         return None
 
     def grow(self, slots: int) -> None:
-        """Hold up to this many jobs, unless the worker has that many slots already."""
+        """Hold up to this many jobs, unless the workers have that many slots already."""
         if slots > self.slots:
             self._loop.call_soon_threadsafe(self._grow, slots)
 
@@ -102,7 +104,7 @@ class Inbox:
             while not self.is_ready and self._loop.time() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(FETCH_POLL_SECONDS)
             if is_temporary:
-                self._retire_worker()
+                self._retire_workers()
 
         if not self.is_ready:
             self._connection.run_async(wait_for_job)
@@ -157,18 +159,18 @@ class Inbox:
 
     def _grow(self, slots: int) -> None:
         if slots > self.slots:
-            self._retire_worker()
+            self._retire_workers()
             self.slots = slots
-            self._worker = self._start(self._work(slots))
+            for taken in range(0, slots, MAX_SLOTS_PER_WORKER):
+                self._workers.append(self._start(self._work(min(slots - taken, MAX_SLOTS_PER_WORKER))))
 
-    def _retire_worker(self) -> None:
-        if self._worker:
-            self._worker.cancel()
-        self._worker = None
+    def _retire_workers(self) -> None:
+        while self._workers:
+            self._workers.pop().cancel()
         self.slots = 0
 
     def _return_waiting_jobs(self) -> None:
-        self._retire_worker()
+        self._retire_workers()
         for delivery in self._waiting.copy():
             if delivery.outcome and self._withdraw(delivery):
                 delivery.resolve(_make_busy_error())
@@ -206,9 +208,8 @@ class Inbox:
 
     async def _has_backlog(self) -> bool:
         """Whether other workers would find ready jobs, so that returning the waiting ones would only cost writes."""
-        with suppress(covey.CoveyError):
-            listing = await call_queue(self._bus, timeout=STALL_SECONDS).jobs(queue=self._queue, state="ready", limit=0)
-            return listing.total > 0
+        with suppress(covey.CoveyError, TimeoutError):
+            return bool(await asyncio.wait_for(self._bus.queue(self._queue).jobs("ready", limit=1), STALL_SECONDS))
         return False
 
     async def _hold(self, message: Any, job: covey.RunningJob) -> None:
@@ -219,7 +220,7 @@ class Inbox:
         if not self.slots:
             raise _make_busy_error()
         message["properties"]["delivery_info"]["redelivered"] = job.redelivered
-        message["properties"][TRACE] = job_trace_id(job.queue, job.id)
+        message["properties"][TRACE] = job.cause
         outcome: asyncio.Future[covey.CoveyError | None] = self._loop.create_future()
         delivery = Delivery(message, outcome, copy_context(), was_begun=job.is_unrepeatable)
         covey.report_stage("prefetched")

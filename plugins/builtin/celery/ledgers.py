@@ -67,6 +67,11 @@ class Ledger:
                 delivery.fail("the worker has rejected the message, as it does if the task is not registered there")
             delivery.end(delivery.failure)
 
+    def end(self, tag: str, error: covey.CoveyError | None) -> None:
+        """End the attempt of a delivery's job, whose task will not run here."""
+        if delivery := self._settle(tag):
+            delivery.end(error)
+
     def return_idle_jobs(self) -> None:
         """Return the jobs that no task will acknowledge."""
         are_tasks_ending = is_stopping() or current_app.conf.worker_cancel_long_running_tasks_on_connection_loss

@@ -7,10 +7,9 @@ from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
-from celery import current_app, states
-from celery.backends.base import DisabledBackend
-from celery.exceptions import Ignore, Reject, Retry, Terminated, WorkerLostError
-from celery.signals import task_received, worker_ready
+from celery import bootsteps
+from celery.exceptions import Ignore, Reject, Retry, Terminated
+from celery.signals import task_received, worker_init, worker_ready
 from celery.worker import state
 from celery.worker.request import Request
 
@@ -18,6 +17,20 @@ from .deliveries import Delivery
 from .ledgers import ledgers
 
 log = logging.getLogger(__name__)
+
+
+class WorkerNotice(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Tells each new connection of a worker which worker it serves."""
+
+    requires = ("celery.worker.consumer.connection:Connection",)
+
+    def start(self, worker: Any) -> None:
+        worker.connection.transport.worker = worker
+
+
+@worker_init.connect  # type: ignore[untyped-decorator]
+def _add_worker_notice(sender: Any, **_: Any) -> None:
+    sender.app.steps["consumer"].add(WorkerNotice)
 
 
 @worker_ready.connect  # type: ignore[untyped-decorator]
@@ -93,21 +106,3 @@ def _make_silent_exit(pool: str) -> BaseException:
 
     error: BaseException = GreenletExit()
     return error
-
-
-def record_loss(message: Any, delivery: Delivery) -> None:
-    """Fail a task that was running in a lost worker, as Celery does when it loses a process of its pool."""
-    try:
-        request = Request(message, app=current_app, decoded=False)
-    except (KeyError, TypeError, ValueError) as error:  # This worker lacks the task, or the message has protocol 1.
-        delivery.fail(f"the task's worker was lost, which this worker cannot record: {error!r}")
-        return
-    backend = request.task.backend
-    keeps_states = getattr(backend, "persistent", True) and not isinstance(backend, DisabledBackend)
-    if keeps_states and backend.get_state(request.id) == states.SUCCESS:
-        return
-    try:
-        raise WorkerLostError("The worker was lost while it ran the task.")
-    except WorkerLostError as error:
-        delivery.fail(f"WorkerLostError: {error}")
-        request.on_failure(ExceptionInfo())

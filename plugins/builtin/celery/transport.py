@@ -1,5 +1,6 @@
 """kombu's transport. Tasks are jobs. Remote control, monitoring events and broadcast tasks are events."""
 
+import asyncio
 import logging
 import math
 import os
@@ -8,38 +9,39 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
 import covey
 from amqp.protocol import queue_declare_ok_t
-from celery import current_task
+from celery import current_app, current_task
 from celery.exceptions import CeleryWarning
 from celery.worker import state
-from covey.components.interfaces.queue import PREFIX as QUEUES_PREFIX
-from covey.components.interfaces.queue import SERVICE
 from kombu.exceptions import ChannelError, EncodeError, OperationalError
 from kombu.transport import base, virtual
 from kombu.utils.uuid import uuid
 
+from . import requests  # noqa: F401  It connects to the signals of a worker.
 from .connection import call_when_online, connect
 from .deliveries import Delivery
 from .inbox import Inbox
 from .ledgers import Ledger, ledgers
+from .losses import LostTask
 from .messages import pack_message
 from .namespace import parse_url
 from .outages import grace, is_stopping, wait_in_task
 from .replies import is_reply, is_reply_queue, is_transient, to_reply_exchange
-from .requests import record_loss
+from .reply_inboxes import reply_inboxes
 from .revocations import recall_revocation
 from .routing import Binding, Bindings
 from .sending import put_message
 
 log = logging.getLogger(__name__)
 
-MAX_SLOTS = 1000
-"""The most jobs that one worker of a queue can hold."""
+DEFAULT_SLOTS = 1000
+"""How many jobs of a queue a consumer without a prefetch count holds, unless its worker's pool can run more."""
 
 DEFAULT_TIMEOUT_SECONDS = 4.0
 """The default of `broker_connection_timeout`, which Celery unsets under gevent."""
@@ -57,9 +59,6 @@ RETRY_OPTIONS = {
 }  # fmt: skip
 """The transport options that kombu itself applies."""
 
-_reply_inboxes: dict[tuple[int, str], Inbox] = {}
-"""By process and queue. A caller declares its queue of replies on one connection, and reads it on others."""
-
 
 def _warn_of_unsupported(settings: Iterable[str]) -> None:
     for setting in settings:
@@ -73,6 +72,21 @@ def _require_node(bus: covey.SyncConnection, timeout: float) -> None:
         raise covey.NoDaemon(f"the node in {bus.state_directory} did not respond within {timeout:g} s") from None
 
 
+def _is_for_monitoring(queue: str) -> bool:
+    """Return whether a queue is that of a receiver of events. As on Redis, it keeps none, even if it is durable."""
+    return queue.startswith(f"{current_app.conf.event_queue_prefix}.") and queue not in current_app.amqp.queues
+
+
+async def _fetch_stats(queue: str, timeout: float, bus: covey.Connection) -> dict[str, Any]:
+    try:
+        stats = await bus.call("covey-queue", "stats", timeout=timeout)
+    except covey.NoService:  # The service starts on demand. `count` tells an outage from a cluster without jobs.
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(bus.queue(queue).count(), timeout)
+        raise
+    return next((row for row in stats["queues"] if row["name"] == queue), {})
+
+
 @dataclass(eq=False)
 class Consumer:
     """Gives the messages of an inbox to a callback, as far as the channel's prefetch count allows."""
@@ -82,6 +96,8 @@ class Consumer:
     callback: Callable[[virtual.Message], object]
     no_ack: bool
     takes_jobs: bool
+    worker: Any
+    """Celery's own `Consumer`, or None outside a worker."""
 
     def poll(self) -> bool:
         """Ask for as many jobs as Celery wants, and return whether a message can be delivered."""
@@ -89,18 +105,22 @@ class Consumer:
         if not (self.no_ack or qos.can_consume()):
             return False
         if self.takes_jobs:
-            self.inbox.grow(min(qos.prefetch_count or MAX_SLOTS, MAX_SLOTS))
+            self.inbox.grow(qos.prefetch_count or max(DEFAULT_SLOTS, self.worker.pool.limit if self.worker else 0))
         return self.inbox.is_ready
 
     def deliver(self, delivery: Delivery) -> None:
         """Run the callback, unless the task must not run again."""
         message = self.channel.accept(delivery, self.no_ack)
-        if delivery.was_begun:
-            record_loss(message, delivery)
-            self.channel.basic_ack(message.delivery_tag)
-        else:
+        if not delivery.was_begun:
             recall_revocation(message.headers)
             self.callback(message)
+        elif self.worker is None:
+            failure = covey.Failed("the task's worker was lost, which only another worker can record", expires=True)
+            self.channel.ledger.end(message.delivery_tag, failure)
+        elif (task := LostTask(message, self.worker)).may_run_again:
+            self.callback(message)
+        else:
+            self.channel.ledger.end(message.delivery_tag, task.record())
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
@@ -129,10 +149,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue = queue or f"amq.gen-{uuid()}"
-        if not passive and (options.get("auto_delete") or options.get("exclusive")):
+        if not passive and (options.get("auto_delete") or options.get("exclusive") or _is_for_monitoring(queue)):
             self._transport.temporary_queues.add(queue)
             if is_reply_queue(queue):
-                self._listen_for_replies(queue)
+                reply_inboxes.open(self._bus, self._names, queue)
         if queue in self._transport.temporary_queues or queue.endswith(".pidbox"):
             return queue_declare_ok_t(queue, 0, 0)
         arguments = dict(options.get("arguments") or {})
@@ -144,23 +164,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         stats = self._read_stats(queue)
         return queue_declare_ok_t(queue, stats.get("ready", 0) + stats.get("delayed", 0), stats.get("workers", 0))
 
-    def _listen_for_replies(self, queue: str) -> None:
-        if (os.getpid(), queue) not in _reply_inboxes:
-            inbox = Inbox(self._bus, queue, wake=lambda: None, on_overdue=lambda: None)
-            binding = Binding(to_reply_exchange(queue), "direct", queue, queue)
-            inbox.listen(binding, self._names.to_pattern(binding.exchange, queue), accepts=partial(_is_for, queue))
-            _reply_inboxes[os.getpid(), queue] = inbox
-
     def _read_stats(self, queue: str) -> dict[str, Any]:
-        """Return a queue's row of the statistics, which is empty if the queue is."""
+        """Return a queue's row of the statistics, which may be empty if the queue is."""
         timeout = self._transport.timeout
-
-        def read_queues() -> Any:
-            is_in_use = self._bus.registry.ls(QUEUES_PREFIX, limit=1, timeout=timeout)
-            return self._bus.call(SERVICE, "stats", timeout=timeout)["queues"] if is_in_use else []
-
-        name = self._names.to_queue(queue)
-        return next((row for row in call_when_online(self._bus, timeout, read_queues) if row["name"] == name), {})
+        fetch = partial(_fetch_stats, self._names.to_queue(queue), timeout)
+        return call_when_online(self._bus, timeout, partial(self._bus.run_async, fetch))
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         binding = Binding(exchange, self.typeof(exchange).type, routing_key or "", queue)
@@ -196,7 +204,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _has_jobs(self, queue: str) -> bool:
         bindings = self._transport.bindings.get(queue)
-        if (os.getpid(), queue) in _reply_inboxes:
+        if reply_inboxes.find(queue):
             return False
         return not bindings or any(map(self._is_stored, bindings))
 
@@ -253,8 +261,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         for binding in self._transport.bindings.get(queue, ()):
             if binding.is_broadcast:
                 self._listen(binding)
-        consumer = Consumer(self, self._open_inbox(queue), callback, no_ack, self._has_jobs(queue))
-        consumer.inbox.wake = self._transport.bell.ring
+        inbox = self._open_inbox(queue)
+        consumer = Consumer(self, inbox, callback, no_ack, self._has_jobs(queue), self._transport.worker)
+        inbox.wake = self._transport.bell.ring
         self._transport.consumers[consumer_tag] = consumer
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> virtual.Message | None:
@@ -276,7 +285,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def basic_cancel(self, consumer_tag: str) -> None:
         consumer = self._transport.consumers.pop(consumer_tag, None)
-        if consumer and consumer.inbox not in _reply_inboxes.values():
+        if consumer and consumer.inbox not in reply_inboxes:
             consumer.inbox.stop()
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -314,7 +323,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._transport.bell.ring()
 
     def _open_inbox(self, queue: str) -> Inbox:
-        if inbox := _reply_inboxes.get((os.getpid(), queue)):
+        if inbox := reply_inboxes.find(queue):
             return inbox
         if queue not in self._inboxes:
             name = self._names.to_queue(queue)
@@ -333,10 +342,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._open_inbox(binding.queue).listen(
             binding, self._names.to_pattern(binding.exchange, binding.routing_key), accepts=accepts
         )
-
-
-def _is_for(queue: str, message: dict[str, Any]) -> bool:
-    return bool(message["properties"]["delivery_info"].get("routing_key") == queue)
 
 
 class Bell:
@@ -380,6 +385,8 @@ class CeleryTransport(virtual.Transport):  # type: ignore[misc]
         self.max_priorities: dict[str, int] = {}
         self.consumers: dict[str, Consumer] = {}
         """By tag, in the order of their next turns."""
+        self.worker: Any = None
+        """Celery's own `Consumer`, if this is the connection from which a worker gets its tasks."""
         self._hub: Any = None
 
     @cached_property
