@@ -83,12 +83,12 @@ def kill_while_running(node, folder, queue, count):
 
 def test_each_task_of_a_killed_worker_ends_as_if_its_pool_process_had_died(node, app, queue, tmp_path):
     hold = app.tasks["hold"]
-    lost = {name: hold.apply_async([name], serializer=name) for name in ("json", "pickle", "msgpack")}
+    lost = {name: hold.apply_async([name], serializer=name) for name in ("json", "pickle", "yaml")}
     lost["faulty-hook"] = hold.delay("faulty-hook")
     with make_app(app.conf.broker_url) as old:
         old.conf.task_protocol = 1
         lost["protocol-1"] = app.AsyncResult(old.send_task("hold", ["protocol-1"], queue=queue.name).id)
-    unreadable = [hold.apply_async(["yaml"], serializer="yaml"), app.send_task("removed", ["removed"])]
+    unreadable = [hold.apply_async(["private"], serializer="private"), app.send_task("removed", ["removed"])]
     finished = app.send_task("finish")
     changed = app.send_task("changed", ["changed"])
     kill_while_running(node, tmp_path, queue, 9)
@@ -109,7 +109,7 @@ def test_each_task_of_a_killed_worker_ends_as_if_its_pool_process_had_died(node,
         assert all("WorkerLostError" in str(event) for event in read_events() if event["type"] == "task-failed")
         assert worker.poll() is None
     assert read_calls(tmp_path, "on_failure") == sorted(lost)
-    assert read_calls(tmp_path, "run") == sorted([*lost, "yaml", "removed", "finish", "changed", "changed"])
+    assert read_calls(tmp_path, "run") == sorted([*lost, "private", "removed", "finish", "changed", "changed"])
 
 
 @pytest.mark.extended

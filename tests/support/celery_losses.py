@@ -3,6 +3,7 @@
 Its tasks and hooks record their calls as lines of the file `calls`.
 """
 
+import json
 import os
 import time
 from pathlib import Path
@@ -11,6 +12,9 @@ from celery import Celery, Task
 from celery.signals import task_postrun
 from celery.worker.request import Request
 from covey.plugins.builtin.celery.backend import CeleryBackend
+from kombu import serialization
+
+serialization.register("private", json.dumps, json.loads, "application/x-private")
 
 
 def record(line):
@@ -56,7 +60,7 @@ def make_app(url):
     app = Celery(broker=url, backend=f"support.celery_losses:FailingBackend+{url}", set_as_current=False)
     app.conf.update(
         broker_transport="covey:CeleryTransport",
-        accept_content=["json", "pickle", "msgpack", "yaml"],
+        accept_content=["json", "pickle", "yaml", "private"],
         worker_send_task_events=True,
     )
 
@@ -72,7 +76,7 @@ def make_app(url):
         block(name)
 
     if "IS_NEW_CODE" in os.environ:
-        app.conf.accept_content = ["json", "pickle", "msgpack"]
+        app.conf.accept_content = ["json", "pickle", "yaml"]
         app.task(run, name="changed", acks_late=True, reject_on_worker_lost=True, shared=False)
     else:
         app.task(run, name="changed", shared=False)

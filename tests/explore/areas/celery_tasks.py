@@ -1,4 +1,4 @@
-"""A Celery application, and the promise that each acknowledged task runs."""
+"""A Celery application, and the promise that each acknowledged task runs, or is reported as lost with its worker."""
 
 import asyncio
 import itertools
@@ -13,6 +13,9 @@ from support.queues.records import Records
 from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, Unsettled, World, cancel_all
+
+START_SECONDS = 60
+"""How long a step waits for the start of the task in which it kills the worker."""
 
 
 class CeleryTasks(Area):
@@ -30,6 +33,24 @@ class CeleryTasks(Area):
         """Send tasks, delayed tasks and chords in the background. Kill the previous worker, and start another."""
         self._replace_worker(worker)
         self._callers.append(self.world.spawn(self._send(node, count)))
+
+    @step("locks", site="daemons", node=NODES, worker=NODES, successor=NODES, serializer=("pickle", "yaml", "json"))
+    async def kill_celery_worker_in_task(self, node: str, worker: str, successor: str, serializer: str) -> None:
+        """Start a worker, and in the background kill it during a task without `acks_late`, and start its successor."""
+        self._replace_worker(worker)
+        self._callers.append(self.world.spawn(self._kill_in_task(node, successor, serializer)))
+
+    async def _kill_in_task(self, node: str, successor: str, serializer: str) -> None:
+        sending = processes.send_doomed_task(self.world.site.nodes[node], next(self._caller_numbers), serializer)
+        async with aclosing(sending) as tasks:
+            async for number, _ in tasks:
+                self._sent[number] = self.world.now()
+        for _ in range(START_SECONDS):
+            has_started = number in self._records.read("started")
+            await asyncio.sleep(1)  # After the start, this lets the queue learn of it.
+            if has_started:
+                self._replace_worker(successor)
+                return
 
     async def _send(self, node: str, count: int) -> None:
         caller = next(self._caller_numbers)

@@ -3,6 +3,7 @@
 `celery -A support.celery_suite.application worker` runs them. As a program, this module is a caller:
 
     send FIRST COUNT   sends COUNT tasks with numbers from FIRST, and prints `NUMBER EARLIEST_START` for each
+    doom NUMBER FORMAT sends a task in that format that waits to be killed, and prints the same
     results            reads numbers, and prints those whose stored result is wrong or missing
 """
 
@@ -10,21 +11,27 @@ import itertools
 import os
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import covey
 from celery import Celery, chord
-from celery.exceptions import BackendError, OperationalError
+from celery.exceptions import BackendError, OperationalError, WorkerLostError
+from celery.signals import task_failure
 
-from support.queues.records import Event, format_record
+from support.queues.records import Event, Records, format_record
 
 TASK_SECONDS = 0.02
+DOOMED_SECONDS = 20
 COUNTDOWN_SECONDS = 5
 CHORD_PARTS = 3
 RETRY_DELAY_SECONDS = 0.2
 
 app = Celery("numbers", broker="covey://", backend="covey://")
-app.conf.update(broker_transport="covey:CeleryTransport", task_acks_late=True)
+app.conf.update(
+    broker_transport="covey:CeleryTransport", task_acks_late=True, accept_content=["json", "pickle", "yaml"]
+)
 
 
 def record(event: Event, number: int) -> None:
@@ -47,6 +54,28 @@ def collect(results: list[int], number: int) -> int:
     return echo(number)
 
 
+@app.task(name="doomed", acks_late=False)
+def doomed(number: int) -> None:
+    """Wait to be killed. It counts as run once a worker has reported its loss, or if nothing kills it."""
+    is_first_run = number not in Records(Path(os.environ["RECORDS"])).read("started")
+    record("started", number)
+    if is_first_run:
+        time.sleep(DOOMED_SECONDS)
+    record("returned", number)
+
+
+@task_failure.connect
+def record_loss(sender: object, exception: Exception, args: list[int], **_: object) -> None:
+    if sender.name == "doomed" and isinstance(exception, WorkerLostError):
+        record("returned", args[0])
+
+
+def send_doomed(serializer: str, number: int) -> dict[int, float]:
+    now = time.monotonic()
+    doomed.apply_async([number], task_id=f"task-{number}", serializer=serializer)
+    return {number: now}
+
+
 def send_next(number: int) -> dict[int, float]:
     """Send a task, a delayed task or a chord, and return the earliest permitted start by number."""
     now = time.monotonic()
@@ -60,12 +89,12 @@ def send_next(number: int) -> dict[int, float]:
     return {number: now + (countdown or 0)}
 
 
-def send(first: int, count: int) -> None:
+def send(first: int, count: int, send_one: Callable[[int], dict[int, float]] = send_next) -> None:
     """A task whose sending fails may exist all the same, so the next attempt has new numbers."""
     numbers = itertools.count(first, step=10)
     while count > 0:
         try:
-            sent = send_next(next(numbers))
+            sent = send_one(next(numbers))
         except (OperationalError, BackendError, covey.CoveyError) as error:
             print(f"not sent: {error!r}", file=sys.stderr)
             time.sleep(RETRY_DELAY_SECONDS)
@@ -86,5 +115,7 @@ def print_wrong_results() -> None:
 if __name__ == "__main__":
     if sys.argv[1] == "send":
         send(*map(int, sys.argv[2:]))
+    elif sys.argv[1] == "doom":
+        send(int(sys.argv[2]), 1, partial(send_doomed, sys.argv[3]))
     else:
         print_wrong_results()

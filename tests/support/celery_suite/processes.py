@@ -30,7 +30,7 @@ def start_worker(node: Node, records: Path, concurrency: int) -> subprocess.Pope
     """
     command = [sys.executable, "-m", "celery", "-A", APPLICATION, "worker"]
     command += [f"--hostname=worker@{node.name}", f"--concurrency={concurrency}"]
-    environment = environment_for(node) | {"RECORDS": str(records)}
+    environment = environment_for(node) | {"RECORDS": str(records), "C_FORCE_ROOT": "1"}  # It accepts pickle.
     with records.with_name(f"celery-{node.name}.out").open("ab") as log:
         return subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
 
@@ -42,9 +42,18 @@ def kill_worker(worker: subprocess.Popen[bytes]) -> None:
     worker.wait()
 
 
-async def send_tasks(node: Node, caller: int, count: int) -> AsyncIterator[tuple[int, float]]:
+def send_tasks(node: Node, caller: int, count: int) -> AsyncIterator[tuple[int, float]]:
     """Yield the number and the earliest permitted start of each acknowledged task. `caller` must be a new number."""
-    command = [sys.executable, "-m", APPLICATION, "send", str(caller * NUMBERS_PER_CALLER), str(count)]
+    return _run_caller(node, "send", str(caller * NUMBERS_PER_CALLER), str(count))
+
+
+def send_doomed_task(node: Node, caller: int, serializer: str) -> AsyncIterator[tuple[int, float]]:
+    """Like `send_tasks`, for one task without `acks_late` that waits to be killed."""
+    return _run_caller(node, "doom", str(caller * NUMBERS_PER_CALLER), serializer)
+
+
+async def _run_caller(node: Node, *arguments: str) -> AsyncIterator[tuple[int, float]]:
+    command = [sys.executable, "-m", APPLICATION, *arguments]
     process = await asyncio.create_subprocess_exec(*command, env=environment_for(node), stdout=subprocess.PIPE)
     try:
         async for line in process.stdout:
