@@ -71,11 +71,12 @@ from .binding import ClusterBinding
 from .calls.batching import Outbox
 from .calls.kept_replies import convert_result
 from .calls.pending_calls import PendingCalls
+from .calls.transport import Call, LoopTransport, ThreadTransports
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
 from .local_endpoint import find_endpoint
 from .middleware import Message, Middleware, Wrapping, notify_closed, select_middleware
-from .services.execution import executions, remaining_seconds
+from .services.execution import remaining_seconds
 from .services.inbox import Inbox
 from .services.progress import Progress
 from .services.registrar import Registrar
@@ -149,9 +150,6 @@ class _Deferred:
 class Client:
     """A connection to the bus, created by `connect`. Use it only on the event loop that created it."""
 
-    _is_direct = False  # It is true in a stand-in that runs `call` on another thread.
-    _remaining_seconds = staticmethod(remaining_seconds)
-
     def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
         self.name = name
         self.read_only = False
@@ -209,6 +207,7 @@ class Client:
         self._calls = PendingCalls(
             lambda count: self._subscriptions.count_losses(undecodable=count), unpacks_arrays=self.name not in BUILT_IN
         )
+        self._transports = ThreadTransports(LoopTransport(self._outbox, self._calls))
         progress = None if self._is_component else Progress(self._report_progress)  # Components are not probed.
         self._dispatcher = RequestDispatcher(self._outbox, self._is_component, progress)
         self._streams = ProvidedStreams(self._outbox, self._dispatcher)
@@ -337,26 +336,25 @@ class Client:
         destination = self._destination(service, node) if node else service
         if type(timeout) is not float:
             timeout = MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)
+        transport = self._transports.current
         if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
-            message = self._describe_request("call", topic, destination, arguments, keywords)
-            keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
-            call = partial(Client.call, self, service, verb, arguments, **keywords)
-            return await send_wrapped(self, self._outgoing, message, call, timeout)
+            options = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
+            call = partial(Client.call, self, service, verb, arguments, **options)
+            wrap = partial(self._wrap_call, call, topic, destination, arguments, keywords)
+            return await transport.call_wrapped(call, wrap, timeout)
         budget = timeout
-        if (executions or self._is_direct) and (remaining := self._remaining_seconds()) < timeout:
+        execution = transport.execution()
+        if execution and (remaining := execution.deadline - self._loop.time()) < timeout:
             if remaining <= 0:
                 raise not_run(Timeout(f"'{topic}' was not called: the caller of this handler has given up"))
             # `budget` is the time that the service is given, and `timeout` the time for which this client waits.
             budget, timeout = remaining, min(timeout, remaining + NESTED_TIMEOUT_MARGIN_SECONDS)
         try:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            call_id = self._calls.next_id()
-            self._outbox.add(
-                REQUEST,
+            call_id = transport.send(
                 destination,
                 topic,
                 item,
-                call_id,
                 cause or current_cause.get(),
                 request_id,
                 cluster or self.binding.cluster_id,
@@ -366,32 +364,35 @@ class Client:
         except CoveyError as error:
             _mark_unsent(error, topic)
             raise
-        future = self._calls.expect(call_id, timeout)
+        response = transport.expect(call_id, timeout)
         try:
-            return await future
+            return await response
         except BaseException as error:
-            self._calls.drop(call_id)
+            transport.drop(call_id)
             if isinstance(error, CoveyError):
                 error.failed_call = topic
                 # A ping is a poll, as in `wait_for_service`.
                 if error.details.get("may_be_elsewhere") and destination == service and verb != "ping":
-                    await self._name_other_nodes(error, service, budget / 2)
+                    await transport.run_on_loop(partial(self._name_other_nodes, error, service, budget / 2))
             elif type(error) is TimeoutError:
                 method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
                 text = f"{destination} did not respond to '{method}' within {round(budget, 3):g} s"
                 timed_out = Timeout(text, "the request may still take effect")
                 timed_out.failed_call = topic
                 raise timed_out from None
-            elif isinstance(error, asyncio.CancelledError) and future.cancelled():
+            elif isinstance(error, asyncio.CancelledError) and asyncio.isfuture(response) and response.cancelled():
                 self._send_cancel(call_id)
             raise
 
+    def _wrap_call(
+        self, call: Call, topic: str, destination: str, arguments: object, keywords: dict[str, Any], timeout: float
+    ) -> Coroutine[Any, Any, Any]:
+        """Make a call inside the middleware, and repeat it if the connection has `wait_for_ready`."""
+        message = self._describe_request("call", topic, destination, arguments, keywords)
+        return send_wrapped(self, self._outgoing, message, call, timeout)
+
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
-
-    async def _run_on_loop[T](self, operation: Callable[[Client], Awaitable[T]]) -> T:
-        """Run an operation that needs the event loop. This is where a blocking call leaves its own thread."""
-        return await operation(self)
 
     async def call_as[T](
         self,

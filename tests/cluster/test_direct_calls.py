@@ -182,7 +182,7 @@ def test_each_call_gets_its_own_result_wherever_another_was_interrupted(bus, pee
                 if event in ("call", "c_return") and next(steps) == step:
                     raise KeyboardInterrupt
 
-            if len(bus._session._direct_calls._callers) == MAX_SOCKETS:
+            if len(bus._session._direct_calls._transports) == MAX_SOCKETS:
                 gc.collect()
             attach(bus)
             with suppress(KeyboardInterrupt):

@@ -5,7 +5,6 @@ to wait for a response, and the thread then waits on the socket. Whatever needs 
 middleware, gevent, a connection that is down or behind, and a call for which no socket is free.
 """
 
-import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
@@ -17,20 +16,17 @@ from typing import Any, cast
 
 import zmq
 from covey.bus import codec
-from covey.bus.messages import MAX_TIMEOUT_SECONDS, Kind
 from covey.bus.rpc.calls.batching import encode_single
 from covey.bus.rpc.calls.pending_calls import lost_call_error, read_response
-from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
+from covey.bus.rpc.calls.transport import REQUEST, Call
+from covey.bus.rpc.header_context import skips_middleware
 from covey.bus.rpc.one_way import can_prepare
 from covey.bus.rpc.readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
-from covey.bus.rpc.services.execution import thread_execution
+from covey.bus.rpc.services.execution import Execution, thread_execution
 from covey.bus.transport import call_socket
 from covey.bus.transport.call_socket import CallSocket
 from covey.bus.transport.ipc import IpcConnection
 from covey.components.client.connection import Connection
-from covey.components.client.queues.api import Queue
-from covey.components.client.registry.api import Registry
-from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError
 
 from .loop_thread import LoopThread, threads_are_greenlets
@@ -42,13 +38,8 @@ CROWDED_SECONDS = 0.25
 """For how long all calls go through the loop after the sockets have run out. It combines those of many threads."""
 
 
-class DirectCaller:
-    """Stands in for a connection, and for its outbox and pending calls, while a thread runs one operation."""
-
-    call_as = Client.call_as
-    waits_for_ready = False
-    middleware = _outgoing = ()
-    _is_direct = True
+class SocketTransport:
+    """The `CallTransport` of a thread that runs one operation of a connection, and waits on a call socket."""
 
     def __init__(self, loop: LoopThread, bus: Connection, connection: IpcConnection) -> None:
         self.socket = CallSocket(connection.open_dealer(), connection.channel)
@@ -58,30 +49,27 @@ class DirectCaller:
         self.is_waiting = False
         """Whether a request may have been sent, and its response has not been received."""
         self.has_timed_out = False
-        self.call = self._call_when_ready if bus.waits_for_ready else partial(Client.call, cast(Client, self))
-        self.binding = bus.binding
-        self.registry = Registry(cast(Client, self))
         self._loop = loop
         self._bus = bus
         self._connection = connection
-        self._outbox = self._calls = self
-        self._destination = bus._destination
-        self._encode = bus._encode
-        self.next_id = bus._calls.next_id
         self.call_id = 0
         self._request = b"", b""
         self._response: tuple[bytes, Any, int] | None = None
 
-    def run[T](self, operation: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, operation: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
         """Run an operation that awaits only calls. What a signal handler raises during a wait does not enter it."""
-        coroutine = operation(self)
+        coroutine = operation(self._bus)
+        transports = self._bus._transports
+        previous = transports.current  # A signal handler's call may have interrupted another.
         try:
+            transports.current = self
             while True:
                 self._exchange(coroutine.send(None))
         except StopIteration as end:
             result: T = end.value
             return result
         finally:
+            transports.current = previous
             coroutine.close()
 
     def _exchange(self, timeout: float) -> None:
@@ -100,64 +88,27 @@ class DirectCaller:
         while not (self._connection.has_handled(self._response[2]) or self.loss) and monotonic() < deadline:
             self._loop.wait_for_turn()
 
-    def queue(self, name: str) -> Queue:
-        """Return a queue whose `put` can run here."""
-        return Queue(cast(Client, self), name)
+    def execution(self) -> Execution | None:
+        return thread_execution.get()
 
-    async def _call_when_ready(
+    def send(
         self,
-        service: str,
-        verb: str,
-        /,
-        *arguments: Any,
-        timeout: DurationLike | None = DEFAULT_TIMEOUT_SECONDS,
-        **keywords: Any,
-    ) -> Any:
-        """Make the first attempt of a call with `wait_for_ready`. The loop makes the others."""
-        started_at = monotonic()
-        try:
-            return await Client.call(cast(Client, self), service, verb, *arguments, timeout=timeout, **keywords)
-        except CoveyError as error:
-            if not is_refusal(error):
-                raise
-            timeout = (MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)) - (monotonic() - started_at)
-            if timeout < SHORTEST_ATTEMPT_SECONDS:
-                raise
-        return self._loop.run(self._bus.call, service, verb, *arguments, timeout=timeout, **keywords)
-
-    # --- what `Client.call` uses ---
-
-    def _remaining_seconds(self) -> float:
-        execution = thread_execution.get()
-        return execution.deadline - self._bus._loop.time() if execution else math.inf
-
-    async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
-        self._loop.run(self._bus._name_other_nodes, error, service, seconds)
-
-    async def _run_on_loop[T](self, operation: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-        result: T = self._loop.run(operation, self._bus)
-        return result
-
-    def add(
-        self,
-        kind: Kind,
         destination: str,
         topic: str,
         item: bytes,
-        call_id: int,
         cause: str,
         request_id: str,
         cluster: str,
         timeout: float,
         headers: dict[str, str],
-    ) -> None:
-        """Prepare a request; raises TooLarge, UsageError."""
+    ) -> int:
+        """Prepare a request, which `run` sends when the call awaits its response."""
+        call_id = self._bus._calls.next_id()
         self._bus._outbox.check(destination, topic, cluster, cause, request_id)
-        self._request = (
-            encode_single(kind, destination, topic, call_id, cause, request_id, cluster, timeout, headers),
-            item,
-        )
+        envelope = encode_single(REQUEST, destination, topic, call_id, cause, request_id, cluster, timeout, headers)
+        self._request = envelope, item
         self.call_id = call_id
+        return call_id
 
     @awaitable_generator
     def expect(self, call_id: int, timeout: float) -> Generator[float, None, Any]:
@@ -171,6 +122,22 @@ class DirectCaller:
     def drop(self, call_id: int) -> None:
         """Do nothing, since `is_waiting` says whether the call was abandoned."""
 
+    async def call_wrapped(self, call: Call, wrap: Call, timeout: float) -> Any:
+        """Make the first attempt of a call with `wait_for_ready`. The loop makes the others."""
+        started_at = monotonic()
+        try:
+            with skips_middleware.set(True):
+                return await call(timeout=timeout)
+        except CoveyError as error:
+            timeout -= monotonic() - started_at
+            if not is_refusal(error) or timeout < SHORTEST_ATTEMPT_SECONDS:
+                raise
+        return self._loop.run(wrap, timeout=timeout)
+
+    async def run_on_loop[T](self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        result: T = self._loop.run(operation)
+        return result
+
 
 class DirectCalls:
     """The call sockets of an open connection. The loop opens one whenever a thread has found none."""
@@ -178,28 +145,28 @@ class DirectCalls:
     def __init__(self, loop: LoopThread, bus: Connection) -> None:
         self._loop = loop
         self._bus = bus
-        self._callers: weakref.WeakSet[DirectCaller] = weakref.WeakSet()  # Only the loop adds and removes them.
-        self._free: deque[DirectCaller] = deque()
+        self._transports: weakref.WeakSet[SocketTransport] = weakref.WeakSet()  # Only the loop adds and removes them.
+        self._free: deque[SocketTransport] = deque()
         self._crowded_until = 0.0
         bus._calls.on_lost = self._end_all
 
     def run[T](self, operation: Callable[[Connection], Coroutine[Any, Any, T]], may_need_loop: bool = False) -> T:
         """Run an operation on this thread if that is possible. It awaits only calls, unless it `may_need_loop`."""
-        caller = self._borrow()
-        if caller is None:
+        transport = self._borrow()
+        if transport is None:
             call = partial(operation, self._bus)
             needs_task = may_need_loop or self._bus.middleware or self._bus.waits_for_ready
             return cast(T, self._loop.run(call)) if needs_task else self._loop.run_call(call)
         try:
-            return caller.run(operation)
+            return transport.run(operation)
         finally:
-            if caller.is_waiting:
-                caller.socket.close()
-                self._loop.call_soon(partial(self._detach, caller))
+            if transport.is_waiting:
+                transport.socket.close()
+                self._loop.call_soon(partial(self._detach, transport))
             else:
-                self._give_back(caller)
+                self._give_back(transport)
 
-    def _borrow(self) -> DirectCaller | None:
+    def _borrow(self) -> SocketTransport | None:
         if monotonic() < self._crowded_until:
             return None
         self._loop.check_usable()
@@ -207,55 +174,55 @@ class DirectCalls:
         if self._loop.has_callbacks or not can_prepare(self._bus) or threads_are_greenlets():
             return None
         try:
-            caller = self._free.pop()
+            transport = self._free.pop()
         except IndexError:
-            if len(self._callers) >= call_socket.MAX_SOCKETS:
+            if len(self._transports) >= call_socket.MAX_SOCKETS:
                 self._crowded_until = monotonic() + CROWDED_SECONDS
             else:
                 self._loop.call_soon(self._open)
             return None
-        if caller.socket.is_attached():
-            return caller
-        self._give_back(caller)
+        if transport.socket.is_attached():
+            return transport
+        self._give_back(transport)
         return None
 
-    def _give_back(self, caller: DirectCaller) -> None:
-        if caller.socket.name:
-            self._free.append(caller)
+    def _give_back(self, transport: SocketTransport) -> None:
+        if transport.socket.name:
+            self._free.append(transport)
         else:  # It must not hide the attached ones.
-            self._free.appendleft(caller)
-        if caller.loss:
+            self._free.appendleft(transport)
+        if transport.loss:
             self._close_free()
 
     def _open(self) -> None:
         connection = self._bus._outbox.connection
-        is_needed = not self._free and len(self._callers) < call_socket.MAX_SOCKETS and not self._bus.closed
+        is_needed = not self._free and len(self._transports) < call_socket.MAX_SOCKETS and not self._bus.closed
         if is_needed and isinstance(connection, IpcConnection) and connection.channel:
             with suppress(zmq.ZMQError):  # The process may be out of descriptors.
-                caller = DirectCaller(self._loop, self._bus, connection)
-                self._callers.add(caller)
-                self._free.appendleft(caller)
+                transport = SocketTransport(self._loop, self._bus, connection)
+                self._transports.add(transport)
+                self._free.appendleft(transport)
 
-    def _detach(self, caller: DirectCaller) -> None:
+    def _detach(self, transport: SocketTransport) -> None:
         """Tell the broker that a thread has stopped waiting. Unlike a timeout, an interrupt cancels the call."""
-        self._callers.discard(caller)
-        if not caller.loss:
-            self._bus._outbox.connection.put(call_socket.DETACH_ENVELOPE, caller.socket.name)
-            if not caller.has_timed_out:
-                self._bus._send_cancel(caller.call_id)
+        self._transports.discard(transport)
+        if not transport.loss:
+            self._bus._outbox.connection.put(call_socket.DETACH_ENVELOPE, transport.socket.name)
+            if not transport.has_timed_out:
+                self._bus._send_cancel(transport.call_id)
 
     def _end_all(self, reason: str) -> None:
         """End the waits, and close the free sockets. The others are closed when they are given back."""
-        for caller in self._callers:
-            caller.loss = reason
-        self._callers.clear()
+        for transport in self._transports:
+            transport.loss = reason
+        self._transports.clear()
         self._close_free()
 
     def _close_free(self) -> None:
         with suppress(IndexError):
             for _ in range(len(self._free)):
-                caller = self._free.popleft()
-                if caller.loss:
-                    caller.socket.close()
+                transport = self._free.popleft()
+                if transport.loss:
+                    transport.socket.close()
                 else:
-                    self._give_back(caller)
+                    self._give_back(transport)

@@ -18,7 +18,6 @@ from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.client import Client, encode_body
 from covey.bus.rpc.header_context import housekeeping, skips_middleware
 from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
-from covey.bus.rpc.services.execution import executions
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
 from covey.bus.values.secret_values import secret_headers
@@ -51,7 +50,10 @@ SHORTEST_TRY_SECONDS = 0.001
 """The timeout of a put whose turn has come only at its deadline."""
 
 _storing = ByteSemaphore(MAX_STORING_BYTES)
-"""The puts in flight, by connection. A flood that waits here cannot fill the broker's queue to the registry."""
+"""The puts in flight, by transport. A flood that waits here cannot fill the broker's queue to the registry.
+
+The transport of a blocking caller's thread has only one put in flight, so that never waits, and needs no event loop.
+"""
 
 _OPTIONS: dict[str, tuple[Any, str]] = {
     "delay": (Seconds, "a duration of at most 366 days"),
@@ -123,7 +125,7 @@ class Producer:
         new task, which has no deadline.
         """
         sending = self._send_in_middleware(message, id, cause, _seconds_to_try(give_up_after), store)
-        execution = None if self._bus._is_direct else executions.get(asyncio.current_task())
+        execution = self._bus._transports.current.execution()
         if not (execution and execution.is_method and execution.outlives_caller):
             await sending
         elif execution.thread_job:  # Its blocking connection logs a failure, even if the event loop has ended.
@@ -155,9 +157,7 @@ class Producer:
     async def put(self, job: NewJob | NewEvent, seconds: float) -> bool | None:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
         deadline = lease_clock() + seconds
-        if self._bus._is_direct:  # A blocking caller's thread has no event loop, and only this put in flight.
-            return await self._put_until(job, deadline)
-        async with _storing.hold(self._bus, count_body_bytes([job]), timeout=seconds):
+        async with _storing.hold(self._bus._transports.current, count_body_bytes([job]), timeout=seconds):
             return await self._put_until(job, deadline)
 
     async def _put_until(self, job: NewJob | NewEvent, deadline: float) -> bool | None:
@@ -168,7 +168,7 @@ class Producer:
                 return await self._add(job, min(seconds, CALL_TIMEOUT_SECONDS))
         except OUTAGES as error:
             first_error = error
-        return await self._bus._run_on_loop(lambda bus: type(self)(bus)._repeat(job, deadline, first_error))
+        return await self._bus._transports.current.run_on_loop(lambda: self._repeat(job, deadline, first_error))
 
     async def _repeat(self, job: NewJob | NewEvent, deadline: float, last_error: CoveyError) -> bool | None:
         """Try again for as long as an outage lasts, up to the deadline. Return as `put` does."""
