@@ -224,7 +224,7 @@ def test_the_model_of_a_component_uses_only_public_names() -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "from covey.components.interfaces.hold import HOLD_KEY",
+        "from covey.components.records.hold import HOLD_KEY",
         "from covey import components",
         "import covey.bus",
         "covey.bus.loop",
@@ -269,7 +269,7 @@ def test_no_component_imports_an_optional_one(name: str) -> None:
 def test_the_core_knows_failover_only_through_its_interface() -> None:
     """No other component names one of its modules in a string, or retypes its registry prefixes."""
     core = [path for path in SOURCES if component_package(path) not in (None, "management/failover")]
-    core.remove(Path("components/interfaces/failover.py"))
+    core.remove(Path("components/records/failover.py"))
     private = re.compile(r"""(components|management)\.failover|["']/failover/""")
     assert not [path for path in core if private.search((ROOT / path).read_text())]
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from covey.bus.rpc.typed.results import Result
 from covey.bus.text.control_characters import one_line
 from covey.cli.core.output import Block, Table, fields_of, format_cell
-from covey.components.interfaces.hold import WAITING
 from covey.components.operations.overview import Overview
+from covey.components.records.hold import WAITING
 
 MAX_ROWS = 20
 """Alerts and plugins that the table format shows."""

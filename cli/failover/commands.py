@@ -241,8 +241,8 @@ def why(name: str) -> int:
 
 async def _last_known(session: Session, error: NoQuorum, name: str | None = None) -> list[Service]:
     """Return what a node without quorum knows of a service or of all. Raise the error if that is nothing."""
-    from covey.components.interfaces.failover import describe_way_out
     from covey.components.management.failover.interface import call_failover
+    from covey.components.policy.quorum_loss import describe_way_out
 
     services = []
     with suppress(NoService):  # Failover is not running.

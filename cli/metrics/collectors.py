@@ -12,11 +12,12 @@ from covey.cli.core.options import Settings
 from covey.cli.core.session import Session, open_session
 from covey.components.client.link_loads import fetch_own_loads
 from covey.components.client.queue_start import are_queues_unused
-from covey.components.interfaces.failover import ROLES, SERVICE_STATES, SERVICES, query_failover
+from covey.components.interfaces.failover import ROLES, SERVICE_STATES, query_failover
 from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.queue import call_queue
-from covey.components.interfaces.registry import failures_tolerated_now
 from covey.components.interfaces.rollouts import ROLLOUT_STATES
+from covey.components.policy.registry_health import failures_tolerated_now
+from covey.components.records.failover import SERVICES
 from covey.errors import CoveyError, NoService
 from covey.plugins import management
 

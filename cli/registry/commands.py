@@ -91,7 +91,8 @@ def status() -> int:
 
 def render_registry_status(summary: RegistrySummary) -> list[Block]:
     """Render the registry status, or its part of the cluster status."""
-    from covey.components.interfaces.registry import RegistryStatus, find_slow_disks
+    from covey.components.interfaces.registry import RegistryStatus
+    from covey.components.policy.registry_health import find_slow_disks
 
     full = summary if isinstance(summary, RegistryStatus) else None
     names = {server.number: server_name(server) for server in summary.servers}
@@ -141,7 +142,7 @@ def _format_direct_links(links: Sequence[DirectLink], names: Mapping[int, str]) 
 
 def _format_tolerance(summary: RegistrySummary) -> str | None:
     """Describe the remaining fault tolerance and the failures so far, or return None if it is unknown."""
-    from covey.components.interfaces.registry import count_failed_voters, failures_tolerated_now
+    from covey.components.policy.registry_health import count_failed_voters, failures_tolerated_now
 
     spare = failures_tolerated_now(summary)
     if spare is None:

@@ -287,7 +287,7 @@ def _new_hold(hold: bool) -> Hold | None:
 
 
 def _print_hold(hold: bool) -> None:
-    from covey.components.interfaces.hold import WAITING
+    from covey.components.records.hold import WAITING
 
     if hold:
         print_note(f"the cluster is held: {WAITING}")

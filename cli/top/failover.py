@@ -34,7 +34,8 @@ async def sample_failover(session: Session, timeout: float, *, has_quorum: bool)
 
 async def _fetch_services(session: Session, timeout: float, *, has_quorum: bool) -> list[Service]:
     """Return the failover services, or without a quorum their last known states."""
-    from covey.components.interfaces.failover import PREFIX, query_failover
+    from covey.components.interfaces.failover import query_failover
+    from covey.components.records.failover import PREFIX
 
     failover = query_failover(session, timeout=timeout)
     if has_quorum:

@@ -1,7 +1,8 @@
 """Finds the failover services that a change of this node's controllers concerns."""
 
 from covey.bus.rpc.typed.interface import Caller
-from covey.components.interfaces.failover import STATES, Dependent, State, query_failover
+from covey.components.interfaces.failover import Dependent, query_failover
+from covey.components.records.failover import STATES, State
 from covey.errors import NoService
 
 from .registry.listing import read_prefix

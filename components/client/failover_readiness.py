@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.rpc.client import Client
-from covey.components.interfaces.failover import (
+from covey.components.records.failover import (
     MEMBERS,
     SERVICES,
     STATES,

@@ -4,8 +4,9 @@ from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.typed.interface import Caller
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.queue import PREFIX, SERVICE, explain_plugin_fault
+from covey.components.interfaces.queue import PREFIX, SERVICE
 from covey.components.interfaces.registry import call_registry
+from covey.components.policy.queue_plugin import explain_plugin_fault
 from covey.errors import NoQuorum, QueuesDown, Refused
 
 from .routine_calls import polling

@@ -8,7 +8,8 @@ import msgspec
 from covey.bus import wall_clock
 from covey.bus.lease_clock import lease_clock
 from covey.bus.rpc.client import Client
-from covey.components.interfaces.liveness import CLOCK_TOPIC, ClockVerdict, clocks_agree
+from covey.components.interfaces.liveness import CLOCK_TOPIC, ClockVerdict
+from covey.components.policy.clocks import clocks_agree
 
 
 class TrustedClock:

@@ -14,8 +14,8 @@ from typing import Any, TypedDict
 from urllib.parse import quote
 
 import msgspec
-from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, DefinitionState
-from covey.components.records.registry_keys import NODES_PREFIX
+from covey.components.interfaces.nodes import DefinitionState
+from covey.components.records.registry_keys import FORMER_NAMES_PREFIX, NODES_PREFIX
 
 from .definitions import NodeDefinition, to_builtins
 

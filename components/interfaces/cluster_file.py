@@ -1,6 +1,6 @@
 """The methods and results of `dcm` for the cluster file, its history and drift."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Annotated, Any, Literal, Protocol, TypedDict
 
 import msgspec
@@ -9,9 +9,6 @@ from msgspec import UNSET
 
 from .fates import Cause, Fate
 from .rollouts import ROLLOUT_STATES, RolloutStatus
-
-APPLICATIONS_PREFIX = "/cluster/applications/"
-"""The entries of `applications`. They are part of the global configuration, which each node reads and watches."""
 
 
 class Change(Result, frozen=True):
@@ -88,19 +85,6 @@ class NodeChange(Result, frozen=True):
     def is_another_attempt(self) -> bool:
         """Whether the row repeats a halted step."""
         return self.action == self.next_action
-
-
-def list_irreversible(rows: Sequence[NodeChange], undefine: Sequence[tuple[str, str, str]]) -> list[str]:
-    """Name the resources for which a plan has an irreversible step, each with its node."""
-    confirmed = set(undefine)
-    steps = {
-        f"{row.cls} {row.key or row.name} on {node}"
-        for row in rows
-        for node in row.nodes
-        # The mark of a released resource is about its removal, which happens only if it is confirmed.
-        if row.is_irreversible and (row.action != "release" or (row.cls, row.key, node) in confirmed)
-    }
-    return sorted(steps)
 
 
 class Effect(Result, frozen=True):

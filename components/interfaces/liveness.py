@@ -9,13 +9,6 @@ from msgspec import UNSET
 
 CLOCK_TOPIC = "liveness.clock"
 
-MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
-
-
-def clocks_agree(first: float, second: float) -> bool:
-    """Return whether two clocks are close enough for either to be trusted."""
-    return abs(first - second) <= MAX_CLOCK_DIFFERENCE_SECONDS
-
 
 class ClockVerdict(Result, frozen=True):
     """The event on `CLOCK_TOPIC`: the result of comparing this node's wall clock with the other nodes'.

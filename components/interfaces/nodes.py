@@ -10,9 +10,6 @@ from covey.errors import CoveyError
 from .health import Finding, NodeStatus
 from .registry import ServersResult
 
-FORMER_NAMES_PREFIX = "/index/former-name/"
-"""A key for each name that a node has lost. After a rename, its value has the node's `number`."""
-
 
 class ErrorSummary(Result, frozen=True):
     """An error that is part of a result."""

@@ -4,7 +4,6 @@ A client calls its own node, which checks permissions and forwards the call to t
 registry's primary. Every response describes durable state. Times are Unix times by the dispatcher's clock.
 """
 
-from collections.abc import Iterable
 from hashlib import blake2s
 from typing import Annotated, Any, Literal, Protocol
 
@@ -464,17 +463,3 @@ call_queue = Interface(SERVICE, QueueMethods)
 def job_trace_id(queue: str, id: str) -> str:
     """Return the trace id of what a job's attempts send. It is derived, so nothing has to store it."""
     return JOB_TRACE_PREFIX + blake2s(f"{queue}/{id}".encode(), digest_size=8).hexdigest()
-
-
-def explain_plugin_fault(states: Iterable[str], node_name: str) -> tuple[str, str] | None:
-    """Return a message and a hint if a node cannot run the queue, given the states of its plugins named `SERVICE`."""
-    # A "shadowed" plugin is not loaded, because another one with the same name takes precedence.
-    state = next((each for each in states if each != "shadowed"), None)
-    if state is None:
-        hint = "install or reinstall covey there, and restart its daemon"
-        return f"the plugin {SERVICE} is not installed on {node_name}", hint
-    if state == "blocked":
-        return f"the plugin {SERVICE} is blocked on {node_name}", f"run `covey plugin unblock {SERVICE}` there"
-    if state in ("failed", "incompatible"):
-        return f"the plugin {SERVICE} has failed on {node_name}", f"see `covey plugin why {SERVICE}` there"
-    return None

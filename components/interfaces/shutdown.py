@@ -1,13 +1,8 @@
-"""The record of a shutdown: the part of `covey cluster offline` in which failover stops its services."""
+"""What remains of a shutdown: the part of `covey cluster offline` in which failover stops its services."""
 
 from typing import Annotated
 
 from covey.bus.rpc.typed.results import Result, one_of
-
-SHUTDOWN_KEY = "/shutdown"
-"""While this key exists, failover stops its services where they run, and starts none. It has a short lease."""
-
-SHUTDOWN = "the cluster was taken offline"
 
 
 class Remainder(Result, frozen=True):

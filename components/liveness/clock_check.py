@@ -11,7 +11,8 @@ import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from covey.components.interfaces.liveness import ClockVerdict, clocks_agree
+from covey.components.interfaces.liveness import ClockVerdict
+from covey.components.policy.clocks import clocks_agree
 
 MIN_PEERS = 3
 

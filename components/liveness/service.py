@@ -24,7 +24,6 @@ from covey.bus.rpc.typed.interface import OneWay, ping
 from covey.bus.server.interface import call_broker
 from covey.bus.text.node_names import NodeNames
 from covey.bus.transport.prefix_table import Prefixes
-from covey.components.interfaces.failover import GUARD_DIRECTORY, started_services
 from covey.components.interfaces.liveness import (
     LivenessStatus,
     PastView,
@@ -34,6 +33,7 @@ from covey.components.interfaces.liveness import (
     call_liveness,
 )
 from covey.components.interfaces.registry import call_registry
+from covey.components.records.guard_files import GUARD_DIRECTORY, started_services
 from covey.components.registry.messages import LEADING_TOPIC, AppendSystem, Leading, ReadSystem
 from covey.components.registry.system_log import SystemLog, fetch_leading, parse_leading, read_nodes
 from covey.errors import ConnectionLost, CoveyError, Denied, NotFound, Timeout

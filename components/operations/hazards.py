@@ -148,7 +148,7 @@ def _refuse_or_warn(operation: Operation, hazards: Sequence[str], if_safe: IfSaf
 
 
 async def _has_failover_services(operation: Operation, timeout: float) -> bool:
-    from covey.components.interfaces.failover import SERVICES
+    from covey.components.records.failover import SERVICES
 
     return bool((await operation.registry(timeout=timeout).ls(prefix=SERVICES, limit=1, consistency="stale")).items)
 

@@ -10,8 +10,9 @@ from typing import Any
 
 from covey.bus.rpc.typed.results import Result, Time
 from covey.components.interfaces.health import ClusterStatus
-from covey.components.interfaces.hold import HOLD_KEY, Hold
+from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.rollouts import RolloutStatus
+from covey.components.records.hold import HOLD_KEY
 from covey.errors import CoveyError, NoService, NotOnline, NoVerb
 from msgspec.structs import asdict
 
@@ -144,7 +145,8 @@ async def _rollout(operation: Operation, status: ClusterStatus) -> RolloutStatus
 async def _services(operation: Operation, status: ClusterStatus) -> list[ServiceSummary]:
     """List the failover services. The component has no process while none is defined, and is not started for this."""
     _require_quorum(status)
-    from covey.components.interfaces.failover import SERVICES, query_failover
+    from covey.components.interfaces.failover import query_failover
+    from covey.components.records.failover import SERVICES
 
     try:
         services = await query_failover(operation).ls()

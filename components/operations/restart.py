@@ -11,10 +11,10 @@ from covey.bus.rpc.typed.results import Result
 from covey.components.client.locks.client import Lock, read_holders
 from covey.components.client.locks.queue import lock_prefix
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import SERVICES
 from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.maintenance import call_maintenance
 from covey.components.interfaces.registry import call_registry
+from covey.components.records.failover import SERVICES
 from covey.errors import CoveyError, NoService, Refused, RestartPostponed, Timeout
 
 from . import restart_safety as safety

@@ -8,8 +8,9 @@ import msgspec
 from covey.bus.text.control_characters import one_line
 from covey.components.interfaces.cluster_file import Applied, RolledBack
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
-from covey.components.interfaces.hold import HELD, HOLD_KEY, Resumed
+from covey.components.interfaces.hold import Resumed
 from covey.components.interfaces.rollouts import RolloutNode, RolloutStatus
+from covey.components.records.hold import HELD, HOLD_KEY
 from covey.config.hints.suggestions import format_some
 from covey.errors import CoveyError, Failed, NoQuorum
 from msgspec.structs import replace

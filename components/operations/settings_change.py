@@ -4,14 +4,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
-from covey.components.interfaces.cluster_file import (
-    Applied,
-    Conditions,
-    Question,
-    RolledBack,
-    VersionDiff,
-    list_irreversible,
-)
+from covey.components.interfaces.cluster_file import Applied, Conditions, Question, RolledBack, VersionDiff
+from covey.components.policy.irreversible_steps import list_irreversible
 from covey.errors import Refused
 
 from .hazards import check_safety, describe_effects

@@ -6,7 +6,7 @@ Pure: no I/O.
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from covey.components.interfaces.failover import ResourceRef
+from covey.components.records.failover import ResourceRef
 
 FLAGS = ("Running", "Active", "Started", "Online", "Up")
 """Boolean attributes that tell whether a resource runs."""

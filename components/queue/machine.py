@@ -17,7 +17,6 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 import covey
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
@@ -37,6 +36,7 @@ from covey.components.interfaces.queue import (
     State,
     Stats,
 )
+from covey.components.records.hold import HELD
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 

@@ -14,7 +14,8 @@ from typing import Any
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE, explain_plugin_fault
+from covey.components.interfaces.queue import MAX_WAIT_SECONDS, PREFIX, SERVICE
+from covey.components.policy.queue_plugin import explain_plugin_fault
 
 from .dispatcher import Dispatcher
 from .plain_events import PlainEvents

@@ -21,9 +21,9 @@ from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.queue import PREFIX, JobKey
 from covey.components.interfaces.registry import call_registry
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX
 
 from .applications import Applications
 from .job_keys import (

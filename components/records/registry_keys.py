@@ -23,6 +23,12 @@ USER_PREFIX = "/app/"
 LOCKS_PREFIX = f"{USER_PREFIX}locks/"
 RESTART_LOCK = "covey.restart"
 """Held while a node restarts or leaves, so that two concurrent operations do not each rely on the other's node."""
+APPLICATIONS_PREFIX = "/cluster/applications/"
+"""The entries of `applications`. They are part of the global configuration, which each node reads and watches."""
+
+FORMER_NAMES_PREFIX = "/index/former-name/"
+"""A key for each name that a node has lost. After a rename, its value has the node's `number`."""
+
 NODES_PREFIX = "/nodes/"
 CONTENT_PREFIX = "/content/"
 """Declared contents. Only components write them, but they count against the quota like the users' keys."""

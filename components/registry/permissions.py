@@ -18,10 +18,10 @@ from covey.bus.rpc.services.service import Request
 from covey.bus.server.grant_lookup import fetch_grant
 from covey.bus.server.grants import Grant, matches_any
 from covey.components.client.grant_cache import GrantCache
-from covey.components.interfaces import failover
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.registry import LeaseDetails, ListResult, Operation
 from covey.components.interfaces.resources import ACTOR_LOCKS
+from covey.components.records import failover
+from covey.components.records.hold import HOLD_KEY
 from covey.components.records.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_key, check_prefix
 from covey.errors import BadKey, Denied, KeyNotFound, LeaseNotFound
 from msgspec.structs import replace

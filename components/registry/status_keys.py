@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from covey.components.interfaces import failover
 from covey.components.interfaces.registry import ListResult, RegistryEntry
 from covey.components.queue.job_keys import QUEUES_PREFIX
+from covey.components.records import failover
 from msgspec.structs import replace
 
 from . import messages

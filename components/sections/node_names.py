@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change
-from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
+from covey.components.records.registry_keys import FORMER_NAMES_PREFIX
 from covey.config.hints.suggestions import format_some
 from covey.config.labels import NO_NODE, matches
 from msgspec.structs import replace

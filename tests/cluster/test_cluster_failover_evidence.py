@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from covey.components.interfaces.failover import RESTORED_KEY
+from covey.components.records.failover import RESTORED_KEY
 from covey.testing import Node
 from support.failover.flags import Flags, failover, findings, handed, remove_cgroups, return_to_second
 from support.registry.etcd import delete_etcd_data

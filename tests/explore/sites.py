@@ -22,8 +22,8 @@ from unittest.mock import patch
 import psutil
 from covey.components.daemon.process.inline import run_node
 from covey.components.daemon.process.test_harness import SHIPPED
-from covey.components.interfaces.failover import has_guard
 from covey.components.management.failover.hosted import hosted_guards
+from covey.components.records.guard_files import has_guard
 from covey.config.node import load_node
 from covey.testing import Clock, Cluster
 from support.failover.flags import kill_guard, remove_cgroups
@@ -222,7 +222,7 @@ class InProcess(Site):
 
         with (
             patch("covey.read_host_boot_id", read_boot_id),
-            patch("covey.components.interfaces.failover.read_host_boot_id", read_boot_id),
+            patch("covey.components.records.guard_files.read_host_boot_id", read_boot_id),
         ):
             yield
 

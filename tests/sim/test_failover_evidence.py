@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import covey
 import pytest
-from covey.components.interfaces.failover import State
 from covey.components.management.alerts.health.listings import service_listing
 from covey.components.management.failover.component.commands import outcomes
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import State
 from msgspec.structs import replace
 from support.failover.service_world import ADDRESS, BROKEN, SERVER, WEB, Host, World, observe
 from support.seeds import random_seeds

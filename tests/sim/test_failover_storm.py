@@ -1,7 +1,6 @@
 """The failover state machines under random faults, and in chosen situations. `service_world.py` has the model."""
 
 import pytest
-from covey.components.interfaces.failover import Definition, State
 from covey.components.management.alerts.health.listings import service_listing
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running import machine
@@ -9,6 +8,7 @@ from covey.components.management.failover.component.running.machine import Servi
 from covey.components.management.failover.guard import stopping
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, State
 from covey.components.records.label_states import LabelState
 from msgspec.structs import replace
 from support.failover.service_world import ADDRESS, BROKEN, PROXY, ROLE, SERVER, TICK, WEB, World, calm, observe, storm

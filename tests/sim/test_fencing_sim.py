@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from random import Random
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.model import fencing
 from covey.components.management.failover.model.fencing import Attempt, FenceMachine, Level, Target, released_services
 from covey.components.management.failover.model.messages import Device, Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 from msgspec.structs import replace
 from support.seeds import random_seeds
 

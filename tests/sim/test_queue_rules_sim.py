@@ -7,8 +7,6 @@ from itertools import count
 
 import covey
 import pytest
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.queue import LEASE_SECONDS, JobDefaults, NewEvent
 from covey.components.queue import limits
 from covey.components.queue.dispatcher import Dispatcher
@@ -16,6 +14,8 @@ from covey.components.queue.job_keys import JOBS_PREFIX, QUEUES_PREFIX
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication
 from covey.components.queue.transactions import Changes, split_transactions
+from covey.components.records.hold import HOLD_KEY
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX
 from support.queues.simulated import SimulatedRegistry, run_virtually
 from support.seeds import random_seeds
 

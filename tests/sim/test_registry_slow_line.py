@@ -7,7 +7,7 @@ from covey.bus.machine import Message
 from covey.bus.sim.line import Line
 from covey.bus.sim.simulation import Link, Operation
 from covey.bus.transport.priorities import is_urgent
-from covey.components.interfaces.registry import failures_tolerated_now
+from covey.components.policy.registry_health import failures_tolerated_now
 from covey.components.registry import messages
 from covey.components.registry.settings import MIB, Settings
 from covey.errors import NotPrimary, Overloaded, Refused

@@ -9,7 +9,6 @@ from functools import partial
 
 import msgspec
 import pytest
-from covey.components.interfaces.failover import MEMBERS, SERVICES, STANDBY, STATES, Definition
 from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Trigger
 from covey.components.management.declared.rollouts.blame import is_held_up, needs_continuation
 from covey.components.management.declared.rollouts.services import Service, read_services, services_relying_on
@@ -23,6 +22,7 @@ from covey.components.management.declared.rollouts.stored import (
 )
 from covey.components.management.declared.rollouts.succession import successor
 from covey.components.management.declared.rollouts.turns import MAX_SILENCE_SECONDS, STUCK_AFTER_SECONDS, advance
+from covey.components.records.failover import MEMBERS, SERVICES, STANDBY, STATES, Definition
 from support.seeds import random_seeds
 
 GUARDED = RolloutPolicy()

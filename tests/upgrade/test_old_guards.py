@@ -14,7 +14,7 @@ from pathlib import Path
 import covey
 import psutil
 import pytest
-from covey.components.interfaces.failover import MEMBERS
+from covey.components.records.failover import MEMBERS
 from covey.testing import Node
 from support.failover.flags import Flags, failover, handed, has_guard, move
 from support.waiting import block_until

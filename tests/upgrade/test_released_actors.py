@@ -10,10 +10,10 @@ import pytest
 import yaml
 from covey.bus.server.events.retained import RetainedEvents
 from covey.bus.server.events.retained_files import RetainedFiles
-from covey.components.interfaces.failover import Definition
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.node.execution.journal import decode_records
 from covey.components.records.catch_up import CaughtUp, Prerequisites
+from covey.components.records.failover import Definition
 from covey.testing import Cluster
 from support.failover.flags import kill_guard
 from support.nodes.backup_package import SECOND, put_backup

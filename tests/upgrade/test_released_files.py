@@ -16,9 +16,9 @@ import msgspec
 import pytest
 import yaml
 from covey.cli.node.systemd_unit import render_packaged_unit
-from covey.components.interfaces import failover
 from covey.components.management.failover.guard.files import StartRecord
 from covey.components.management.failover.model import messages
+from covey.components.records import failover
 from covey.testing import Cluster, Node, run_covey, running_cluster
 from support.failover.flags import kill_guard, remove_cgroups
 from support.nodes.backup_package import KEY, put_backup

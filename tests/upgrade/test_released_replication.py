@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from covey.components.interfaces import failover
 from covey.components.management.failover.guard.files import StartRecord
 from covey.components.management.failover.model import messages
+from covey.components.records import failover
 from covey.controllers.builtin.postgresql.directory import DataDirectory
 from support.postgresql import needs_postgresql
 from upgrade.releases import FIXTURES, GUARD_RELEASES, V0_4, V0_7, since

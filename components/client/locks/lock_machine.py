@@ -8,8 +8,8 @@ from dataclasses import asdict
 from math import inf
 from typing import Any
 
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.registry import ListResult, WatchResult
+from covey.components.records.hold import HELD
 from covey.components.records.registry_keys import pack_value
 from covey.errors import Compacted, CoveyError, LockBusy, ReadOnly, TooLarge
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 import msgspec
 from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
 from covey.bus.rpc.timing.retry_delay import RetryDelay
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.registry import Consistency, RegistryEntry, WriteResult, call_registry
+from covey.components.records.hold import HOLD_KEY
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CompareFailed, UsageError
 

@@ -12,7 +12,7 @@ from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.lock import StateLock
 from covey.components.dcm.storage.store import make_directory
 from covey.components.interfaces.conditions import SENT_ALERTS_DIRECTORY
-from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.components.records.guard_files import GUARD_DIRECTORY
 from covey.config.node import NodeConfig
 from covey.config.secrets.file_modes import is_repairable_key
 from covey.errors import AlreadyRunning, CoveyError

@@ -28,8 +28,9 @@ from covey.components.dcm.settings import (
     SERVER_CHANGE_TIMEOUT_SECONDS,
     WRITE_TIMEOUT_SECONDS,
 )
-from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX, ReadmittedNode
+from covey.components.interfaces.nodes import ReadmittedNode
 from covey.components.interfaces.registry import Operation, call_registry
+from covey.components.records.registry_keys import FORMER_NAMES_PREFIX
 from covey.config.cluster import ClusterSection
 from covey.config.host_port import endpoint
 from covey.errors import BadArguments, Busy, CoveyError, EnrolmentRefused, Excluded, NotFound, Refused, SecretFileError

@@ -14,7 +14,7 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
-from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, started_services
+from covey.components.records.guard_files import GUARD_DIRECTORY, GUARD_SOCKET, started_services
 from covey.components.system.guard_process import read_guard_pid
 
 from .stop_extensions import StopExtensions

@@ -20,8 +20,8 @@ from covey.components.dcm.node.cluster_queries import is_reachable, online_membe
 from covey.components.dcm.node.name_uses import FailoverUses, read_settings_by_name
 from covey.components.dcm.node_transactions import escape_key_part
 from covey.components.dcm.settings import ENROL_REFUSED_BACKOFF_SECONDS, WRITE_TIMEOUT_SECONDS
-from covey.components.interfaces.failover import State
 from covey.components.interfaces.registry import call_registry
+from covey.components.records.failover import State
 from covey.errors import NodeOnline, Refused
 
 WAITING_PREFIX = "/index/successor/waiting/"

@@ -26,11 +26,13 @@ from covey.components.dcm.settings import (
     WRITE_TIMEOUT_SECONDS,
 )
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import SERVICES, STATES, query_failover
+from covey.components.interfaces.failover import query_failover
 from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.nodes import ErrorSummary, NodeOutcome
 from covey.components.interfaces.registry import call_registry
-from covey.components.interfaces.shutdown import SHUTDOWN_KEY, Remainder
+from covey.components.interfaces.shutdown import Remainder
+from covey.components.records.failover import SERVICES, STATES
+from covey.components.records.shutdown import SHUTDOWN_KEY
 from covey.errors import CoveyError, Failed, NoService
 from msgspec.structs import replace
 

@@ -15,18 +15,9 @@ from covey.components.client.registry.listing import read_prefix
 from covey.components.dcm.lifecycle.driver import Daemon
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.settings import STATUS_TIMEOUT_SECONDS
-from covey.components.interfaces.failover import (
-    FENCING,
-    GUARD_DIRECTORY,
-    LOCKS,
-    SERVICES,
-    STATES,
-    Definition,
-    State,
-    has_guard,
-    started_services,
-)
 from covey.components.interfaces.resources import call_resources
+from covey.components.records.failover import FENCING, LOCKS, SERVICES, STATES, Definition, State
+from covey.components.records.guard_files import GUARD_DIRECTORY, has_guard, started_services
 from covey.errors import Busy, CoveyError, Refused
 
 UNCONFIRMED_HINT = (

@@ -33,13 +33,13 @@ from covey.components.dcm.settings import (
     STATUS_TIMEOUT_SECONDS,
     WRITE_TIMEOUT_SECONDS,
 )
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.hold import HOLD_KEY, Hold
+from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.liveness import ViewMember, call_liveness
 from covey.components.interfaces.nodes import MAX_CLAIMED_ENDPOINTS, DefinitionStatus, HostClaim
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, WriteResult, call_registry
-from covey.components.records.registry_keys import NODES_PREFIX
+from covey.components.records.hold import HOLD_KEY
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX, NODES_PREFIX
 from covey.errors import BadArguments, CoveyError, KeyNotFound, Malformed
 
 from .applications import ApplicationEntries

@@ -12,7 +12,7 @@ from covey.bus.rpc.client import Client
 from covey.components.client.locks.queue import holders
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import FENCING, LOCKS, STANDBY, STATES, State
+from covey.components.records.failover import FENCING, LOCKS, STANDBY, STATES, State
 from covey.components.records.registry_keys import LOCKS_PREFIX
 from covey.components.sections.node_names import list_mentions
 from covey.config.hints.suggestions import format_some

@@ -16,11 +16,12 @@ from covey.components.dcm.lifecycle.watcher import Watcher
 from covey.components.dcm.node.config_file import roles_by_uid
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins.status import PluginList
-from covey.components.interfaces import failover, queue
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX, Change
+from covey.components.interfaces import queue
+from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.liveness import call_liveness
-from covey.components.records.registry_keys import LOCKS_PREFIX, USER_PREFIX, check_prefix
+from covey.components.records import failover
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX, LOCKS_PREFIX, USER_PREFIX, check_prefix
 from covey.components.sections.plan import APPLICATIONS_SECTION
 from covey.components.sections.section import Section, SectionDraft, SectionPlanner
 from covey.config.fields.setting_marks import PUBLIC

@@ -29,12 +29,12 @@ from covey.components.interfaces.cluster_file import (
     Origin,
     Question,
     RolledBack,
-    list_irreversible,
 )
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.declared.store.leftovers import read_leftovers
 from covey.components.management.declared.store.removals import read_removals
+from covey.components.policy.irreversible_steps import list_irreversible
+from covey.components.records.hold import HELD
 from covey.components.registry.settings import MAX_OPERATIONS
 from covey.components.sections import versions
 from covey.components.sections.owners import entry_path, list_affected

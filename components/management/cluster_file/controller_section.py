@@ -11,9 +11,9 @@ from covey.components.dcm.node.cluster_queries import online_members
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins.status import PluginList
 from covey.components.dcm.settings import INSPECT_TIMEOUT_SECONDS
-from covey.components.interfaces import failover
 from covey.components.interfaces.cluster_file import Change, Effect
 from covey.components.interfaces.dcm import call_dcm
+from covey.components.records import failover
 from covey.components.sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
 from covey.components.sections.section import Section, SectionPlanner, locate_problems
 from covey.components.sections.service import read_stored

@@ -4,8 +4,8 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from covey.bus.rpc.client import Client
-from covey.components.interfaces import failover
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
+from covey.components.records import failover
 from covey.components.resources.rpc.failover_rules import LIFECYCLE_ACTIONS, controls_unit
 from covey.components.sections.plan import GUARDS, ClusterFile, Plan
 from covey.components.sections.section import locate_problems

@@ -16,12 +16,14 @@ from covey.components.dcm.node.cluster_queries import read_hold, read_value
 from covey.components.dcm.node_transactions import Transaction
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import SERVICES, query_failover
-from covey.components.interfaces.hold import HOLD_KEY, WAITING, Hold, Resumed, ServiceStep
+from covey.components.interfaces.failover import query_failover
+from covey.components.interfaces.hold import Hold, Resumed, ServiceStep
 from covey.components.interfaces.queue import call_queue
 from covey.components.interfaces.resources import call_resources
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.store.removals import read_removals
+from covey.components.records.failover import SERVICES
+from covey.components.records.hold import HOLD_KEY, WAITING
 from covey.components.sections.versions import HEAD_KEY
 from covey.errors import ChangedMeanwhile, CoveyError, Denied, NoService
 from msgspec.structs import replace

@@ -18,7 +18,6 @@ from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import SERVICES, STATES, Definition, ServiceRecords, State
 from covey.components.management.declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION, Declaration
 from covey.components.management.declared.rollouts.state import Node, Rollout, concerns
@@ -29,6 +28,7 @@ from covey.components.management.declared.rollouts.stored import (
     decode_progress,
 )
 from covey.components.records.catch_up import PREREQUISITES_PREFIX, Prerequisites
+from covey.components.records.failover import SERVICES, STATES, Definition, ServiceRecords, State
 from covey.components.records.label_states import LABEL_PREFIXES, read_label_states
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.sections.owners import OWNERS_KEY, entry_path

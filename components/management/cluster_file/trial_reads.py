@@ -12,8 +12,8 @@ import msgspec
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.dcm.node.local_settings import LocalSettings
-from covey.components.interfaces.failover import SERVICES, STATES, Definition, ResourceRef, State
 from covey.components.policy.resource_states import evaluate_requirement
+from covey.components.records.failover import SERVICES, STATES, Definition, ResourceRef, State
 from covey.controllers.runtime.trial import TrialRequest
 from covey.errors import CoveyError
 

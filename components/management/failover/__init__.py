@@ -35,7 +35,7 @@ FINDINGS = {
 def covey_component() -> covey.Component:
     """Declare the component."""
     # Every process of failover imports this package, and a keeper does not need this module.
-    from covey.components.interfaces.failover import DEVICES, PREFIX, SERVICES, STATES
+    from covey.components.records.failover import DEVICES, PREFIX, SERVICES, STATES
 
     needs = ("registry.writes", "resources")
     return covey.Component(

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from covey.components.interfaces.failover import GUARD_SOCKET
+from covey.components.records.guard_files import GUARD_SOCKET
 
 from .component.running.guard_link import injected_launchers
 from .guard.files import GuardFiles

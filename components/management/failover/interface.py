@@ -4,8 +4,9 @@ from typing import Annotated, Protocol
 
 import covey
 from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
-from covey.components.interfaces.failover import Definition, Service
+from covey.components.interfaces.failover import Service
 from covey.components.interfaces.maintenance import MaintenanceMethods
+from covey.components.records.failover import Definition
 from msgspec import UNSET
 
 from .model.messages import ASYNCHRONOUS_STALL_SECONDS, Device, Digests, Hazard

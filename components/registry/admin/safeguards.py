@@ -4,9 +4,10 @@ They are part of the recovered data, so no component can read that data without 
 """
 
 import msgspec
-from covey.components.interfaces.failover import RESTORED_KEY, SERVICES
-from covey.components.interfaces.hold import HOLD_KEY, RESET_KEYS, Hold
+from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.registry import Operation
+from covey.components.records.failover import RESTORED_KEY, SERVICES
+from covey.components.records.hold import HOLD_KEY, RESET_KEYS
 from covey.components.registry.requests.held_locks import dismiss_waiters
 from covey.components.registry.state.store import Store
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from covey.components.interfaces.failover import SERVICES
 from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.registry import RollbackResult
+from covey.components.records.failover import SERVICES
 from covey.components.registry.admin import generation
 from covey.components.registry.admin.safeguards import plan_safeguards
 from covey.components.registry.state.store import Store

@@ -5,10 +5,10 @@ the lock, so the registry cannot refuse that moment. Instead, a recovery removes
 nobody queue during the hold. That works with every client.
 """
 
-from covey.components.interfaces import failover
-from covey.components.interfaces.hold import HELD, HOLD_KEY
 from covey.components.interfaces.registry import Operation
 from covey.components.interfaces.resources import ACTOR_LOCKS
+from covey.components.records import failover
+from covey.components.records.hold import HELD, HOLD_KEY
 from covey.components.records.registry_keys import LOCKS_PREFIX, RESTART_LOCK
 from covey.components.registry.messages import LeasedTransact
 from covey.components.registry.state.store import Store

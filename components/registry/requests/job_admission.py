@@ -5,7 +5,6 @@ The dispatcher applies the same rules to what it writes, and the registry never 
 
 from collections import deque
 
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.queue.applications import Applications, part_of_share
 from covey.components.queue.job_keys import (
     DONE_ALLOWANCE,
@@ -15,7 +14,7 @@ from covey.components.queue.job_keys import (
     Share,
     parse_key,
 )
-from covey.components.records.registry_keys import unpack_value
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX, unpack_value
 from covey.components.registry.settings import KEY_OVERHEAD_BYTES, MIB
 from covey.components.registry.state.entries import Transaction
 from covey.components.registry.state.store import Store

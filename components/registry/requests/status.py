@@ -3,7 +3,8 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from covey.bus.rpc.typed.results import Maybe
-from covey.components.interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus, find_slow_disks
+from covey.components.interfaces.registry import FileDamage, Phase, RegistryStatus, ServerStatus
+from covey.components.policy.registry_health import find_slow_disks
 from covey.components.registry.messages import Leading
 from covey.components.registry.raft import membership
 from covey.components.registry.raft.node import Raft

@@ -23,13 +23,8 @@ from covey.bus.rpc.timing.wakeups import Signal
 from covey.bus.text.node_names import NodeNames
 from covey.bus.values import models
 from covey.components.interfaces.hold import Hold
-from covey.components.interfaces.registry import (
-    RegistryStatus,
-    RollbackResult,
-    TransferResult,
-    call_registry,
-    failures_tolerated_now,
-)
+from covey.components.interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry
+from covey.components.policy.registry_health import failures_tolerated_now
 from covey.components.registry import messages
 from covey.components.registry.messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
 from covey.components.registry.raft.peer_messages import DirectEndpoints, PeerMessage

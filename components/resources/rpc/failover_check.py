@@ -2,8 +2,8 @@
 
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
-from covey.components.interfaces.failover import SERVICES, STATES
 from covey.components.interfaces.registry import call_registry
+from covey.components.records.failover import SERVICES, STATES
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import ChangeRequest
 from covey.controllers.schema.key_notation import UNIT_CLASS, names_resource

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from covey.components.interfaces.failover import SERVICES, STATES, Definition, State
 from covey.components.interfaces.registry import RegistryEntry
+from covey.components.records.failover import SERVICES, STATES, Definition, State
 from covey.components.resources.messages import ChangeRequest
 from covey.controllers.schema.key_notation import UNIT_CLASS, UNIT_SUFFIXES
 from covey.errors import ResourceManaged

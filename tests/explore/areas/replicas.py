@@ -7,7 +7,7 @@ from copy import deepcopy
 from importlib import import_module
 from typing import Any
 
-from covey.components.interfaces.failover import STATES
+from covey.components.records.failover import STATES
 
 from explore.sites import SERVERS
 from explore.steps import step

@@ -1,9 +1,9 @@
 """A modelled failover service that runs the web server of one host, placed by failover's own rules."""
 
-from covey.components.interfaces.failover import VERSION, Definition, ResourceRef, State
 from covey.components.management.declared.rollouts.services import summarize
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import VERSION, Definition, ResourceRef, State
 from covey.components.resources.rpc.failover_rules import ManagedResource
 
 START_SECONDS, RETRY_SECONDS = 2, 6

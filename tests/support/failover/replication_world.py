@@ -14,7 +14,6 @@ from random import Random
 from typing import Any, NamedTuple
 
 import covey
-from covey.components.interfaces.failover import Definition, ResourceRef, Roster, State
 from covey.components.management.failover.component.running.agent import KEEP_SECONDS
 from covey.components.management.failover.component.running.machine import Decision, ServiceMachine
 from covey.components.management.failover.guard.replica import Replica
@@ -24,6 +23,7 @@ from covey.components.management.failover.model.placement import Restore, Situat
 from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Step
 from covey.components.management.failover.model.worker_messages import Perform, Result
 from covey.components.management.failover.worker.instance import perform_on_instance
+from covey.components.records.failover import Definition, ResourceRef, Roster, State
 from msgspec.structs import replace
 
 from .model_database import Data, Database, Databases

@@ -10,13 +10,13 @@ A *former* host is cut off for good, and a new one has its name. Its guard goes 
 from random import Random
 from typing import NamedTuple
 
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.running.machine import Decision, ServiceMachine
 from covey.components.management.failover.guard.runner import Runner
 from covey.components.management.failover.model.fencing import FenceMachine, Target, released_services
 from covey.components.management.failover.model.messages import Member, Mode, Order
 from covey.components.management.failover.model.placement import Restore, Situation
 from covey.components.management.failover.model.steps import Kill, Outcome, Step
+from covey.components.records.failover import Definition, ResourceRef, State
 from covey.components.records.label_states import LabelState
 from covey.config.labels import NO_NODE
 from msgspec.structs import replace

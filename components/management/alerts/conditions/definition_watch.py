@@ -12,7 +12,7 @@ from covey.components.client.registry.mirror import RegistryMirror
 from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
 from covey.components.client.trusted_clock import TrustedClock
 from covey.components.interfaces.conditions import SILENCES_PREFIX
-from covey.components.interfaces.registry import call_registry, last_recovery_time
+from covey.components.interfaces.registry import call_registry
 from covey.components.management.alerts.definitions import (
     CLEARED_KEY,
     CONDITIONS_PREFIX,
@@ -25,6 +25,7 @@ from covey.components.management.alerts.definitions import (
 )
 from covey.components.management.alerts.messages import ConditionsChanged
 from covey.components.management.alerts.silences import decode_silences
+from covey.components.policy.registry_health import last_recovery_time
 from covey.errors import CoveyError
 
 UNDECODABLE_RESPONSE = Response(on="both")

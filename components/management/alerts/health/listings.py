@@ -5,7 +5,8 @@ from typing import Any, NamedTuple
 
 from covey.components.interfaces.failover import Service
 from covey.components.interfaces.health import Finding, NodeAssessment
-from covey.components.interfaces.registry import RegistrySummary, ServerStatus, failures_tolerated_now
+from covey.components.interfaces.registry import RegistrySummary, ServerStatus
+from covey.components.policy.registry_health import failures_tolerated_now
 
 MAX_TEXT_LENGTH = 1000
 """Maximum length of a reason, message or hint."""

@@ -13,7 +13,6 @@ from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.components.client.registry.listing import read_prefix
 from covey.components.client.registry.watch import RegistryWatch
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import DEVICE_PROBLEMS, FENCED, PREFIX
 from covey.components.interfaces.resources import LocalChanges
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.liveness.departures import DEPARTURES_PREFIX
@@ -28,6 +27,7 @@ from covey.components.management.alerts.conditions.local_alerts import LocalAler
 from covey.components.management.alerts.conditions.responses import Responder
 from covey.components.management.alerts.conditions.sent_alerts import SentAlerts
 from covey.components.management.alerts.messages import ConditionsChanged, Undecided
+from covey.components.records.failover import DEVICE_PROBLEMS, FENCED, PREFIX
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.classes.version_exchange import Member
 from covey.components.resources.effects import EffectRunner

@@ -13,9 +13,11 @@ from covey.components.client.registry.listing import read_prefix
 from covey.components.client.trusted_clock import TrustedClock
 from covey.components.interfaces.cluster_file import Contributions
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import FENCED, Fenced, Service, describe_way_out, query_failover
+from covey.components.interfaces.failover import Service, query_failover
 from covey.components.interfaces.health import ClusterStatus, NodeAssessment, NodeStatus
 from covey.components.interfaces.registry import call_registry
+from covey.components.policy.quorum_loss import describe_way_out
+from covey.components.records.failover import FENCED, Fenced
 from covey.components.resources.messages import SERVICE
 from covey.components.resources.model.health_classes import (
     CLUSTER_NODE,

@@ -25,7 +25,6 @@ from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.interfaces.cluster_file import Change, NodeChange
-from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.model.actors import assign_to_actors, describe_ignored_nodes
 from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
@@ -40,6 +39,7 @@ from covey.components.management.declared.rollouts.stored import (
 from covey.components.management.declared.store.actors import fetch_actors, list_writes, with_present_scopes
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.management.declared.store.removals import read_removals
+from covey.components.records.hold import REMOVALS_KEY
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.rpc.class_variants import ClassVariants

@@ -23,7 +23,6 @@ from covey.components.client.registry.mirror import RegistryMirror
 from covey.components.client.registry.watch import RegistryWatch
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.registry import Comparison, Operation, call_registry
 from covey.components.interfaces.rollouts import FAILED_STATES, RolloutStatus
 from covey.components.management.declared.model.actors import Actors, actor_number, assign_to_actors, read_actors
@@ -33,6 +32,7 @@ from covey.components.management.declared.model.linked_secrets import with_share
 from covey.components.management.declared.store.actors import list_writes, with_actors
 from covey.components.management.declared.store.halts import read_halted
 from covey.components.records.declarations import controller_of
+from covey.components.records.hold import HELD
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.messages import SERVICE
 from covey.components.resources.model.class_table import VersionTable

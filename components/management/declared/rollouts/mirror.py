@@ -13,8 +13,6 @@ from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
 from covey.components.client.registry.mirror import RegistryMirror
 from covey.components.client.registry.watch import RegistryBatch, RegistryWatch
-from covey.components.interfaces import failover
-from covey.components.interfaces.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.registry import Comparison, Operation, RegistryEntry, call_registry
 from covey.components.management.declared.model.actors import ACTORS_PREFIX, assign_to_actors, read_actors
 from covey.components.management.declared.model.assignment import Assignment
@@ -25,7 +23,9 @@ from covey.components.management.declared.model.references import Collected, Rea
 from covey.components.management.declared.model.removals import Removal, Removals
 from covey.components.management.declared.model.selectors import list_unmatched
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
+from covey.components.records import failover
 from covey.components.records.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX, CaughtUp, Prerequisites
+from covey.components.records.hold import HOLD_KEY, REMOVALS_KEY, VERDICTS_KEY
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections.owners import OWNERS_KEY, entry_path

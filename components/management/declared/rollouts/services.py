@@ -7,7 +7,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
 import msgspec
-from covey.components.interfaces.failover import (
+from covey.components.management.declared.model.declaration import Declaration, Trigger
+from covey.components.records.catch_up import CAUGHT_UP_PREFIX
+from covey.components.records.failover import (
     MEMBERS,
     SERVICES,
     STANDBY,
@@ -18,8 +20,6 @@ from covey.components.interfaces.failover import (
     ServiceRecords,
     State,
 )
-from covey.components.management.declared.model.declaration import Declaration, Trigger
-from covey.components.records.catch_up import CAUGHT_UP_PREFIX
 from covey.components.records.label_states import read_label_states
 from covey.controllers.schema.key_notation import to_key_text, value_text
 

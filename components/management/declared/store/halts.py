@@ -5,11 +5,11 @@ from collections.abc import Mapping
 import msgspec
 from covey.bus.rpc.client import Client
 from covey.components.client.registry.listing import read_prefix
-from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.registry import Comparison, Operation, call_registry
 from covey.components.management.declared.model.declaration import MAX_DECLARATIONS
 from covey.components.management.declared.model.halts import HaltedStep, Verdict, read_verdicts
 from covey.components.management.declared.model.removals import Removals
+from covey.components.records.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections.plan import Plan
 from covey.components.sections.service import read_stored

@@ -12,12 +12,12 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.cluster_file import VersionSummary
-from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.interfaces.registry import Comparison, Operation, call_registry
 from covey.components.interfaces.resources import DeclaredDifference, KeptResource, call_resources
 from covey.components.management.declared.model.endings import ENDINGS_KEY, Endings
 from covey.components.management.declared.model.removals import Removal, Removals
 from covey.components.records.declarations import controller_of
+from covey.components.records.hold import REMOVALS_KEY
 from covey.components.sections.service import read_stored
 from covey.components.sections.versions import SUMMARIES_PREFIX
 from covey.controllers.schema.classes import CLUSTER_SCOPE, resource_id

@@ -18,8 +18,8 @@ from covey.components.dcm.membership.preflight import (
 from covey.components.dcm.settings import FREE_SPACE_LIMITS_BYTES
 from covey.components.interfaces.health import ClusterStatus, Finding, Health, ProbeResult
 from covey.components.interfaces.networks import Distance
-from covey.components.interfaces.registry import find_slow_disks
 from covey.components.policy.limits import check_limit
+from covey.components.policy.registry_health import find_slow_disks
 from covey.components.registry.settings import MAX_LEASES
 from covey.config.hints.suggestions import format_some
 from covey.config.host_port import host_of

@@ -6,8 +6,9 @@ from covey.bus.rpc.client import Client
 from covey.components.dcm.settings import HEALTH_TIMEOUT_SECONDS
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.health import Finding
-from covey.components.interfaces.queue import PREFIX, SERVICE, call_queue, explain_plugin_fault
+from covey.components.interfaces.queue import PREFIX, SERVICE, call_queue
 from covey.components.interfaces.registry import call_registry
+from covey.components.policy.queue_plugin import explain_plugin_fault
 from covey.errors import CoveyError
 
 from .checks import Survey

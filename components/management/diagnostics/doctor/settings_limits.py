@@ -4,7 +4,6 @@ import asyncio
 
 import msgspec
 from covey.bus.rpc.client import Client
-from covey.components.interfaces.cluster_file import APPLICATIONS_PREFIX
 from covey.components.interfaces.health import Finding
 from covey.components.management.cluster_file.application_section import MAX_APPLICATIONS
 from covey.components.management.declared.model.actors import JOURNALS_PREFIX
@@ -12,7 +11,7 @@ from covey.components.management.declared.model.declaration import MAX_DECLARATI
 from covey.components.management.declared.node.execution.journal import MAX_STORED_BYTES
 from covey.components.management.declared.store.removals import read_removals
 from covey.components.policy.limits import check_limit
-from covey.components.records.registry_keys import MAX_VALUE_BYTES
+from covey.components.records.registry_keys import APPLICATIONS_PREFIX, MAX_VALUE_BYTES
 from covey.components.sections.owners import OWNERS_KEY
 from covey.components.sections.service import read_stored
 from covey.errors import CoveyError

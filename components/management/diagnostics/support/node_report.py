@@ -17,7 +17,7 @@ from covey.components.dcm.node.cluster_controllers import cached_controllers, wi
 from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.layout import Layout
 from covey.components.dcm.storage.node_log import read_log
-from covey.components.interfaces.failover import GUARD_DIRECTORY
+from covey.components.records.guard_files import GUARD_DIRECTORY
 from covey.config.fields.quantities import AS_WRITTEN
 from covey.config.loading.drop_ins import list_drop_ins, parse_with_drop_ins
 from covey.config.loading.findings import Source

@@ -13,19 +13,8 @@ from covey.bus.polling import Poll
 from covey.bus.rpc.services.withheld import may_see_data, withhold
 from covey.components.interfaces.cluster_file import Effect
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import (
-    SERVICES,
-    STANDBY,
-    STATES,
-    VERSION,
-    Definition,
-    Dependent,
-    Service,
-    StartOutcome,
-    State,
-    has_guard,
-)
-from covey.components.interfaces.hold import HELD, ServiceStep
+from covey.components.interfaces.failover import Dependent, Service, StartOutcome
+from covey.components.interfaces.hold import ServiceStep
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
 from covey.components.interfaces.shutdown import Remainder
@@ -45,6 +34,9 @@ from covey.components.management.failover.model.messages import HISTORY, RECOVER
 from covey.components.management.failover.model.placement import Situation
 from covey.components.management.failover.model.settings import depends_on
 from covey.components.policy.limits import check_limit
+from covey.components.records.failover import SERVICES, STANDBY, STATES, VERSION, Definition, State
+from covey.components.records.guard_files import has_guard
+from covey.components.records.hold import HELD
 from msgspec.structs import asdict, replace
 
 from .commands import outcomes, planned_stops

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import has_guard
+from covey.components.records.guard_files import has_guard
 
 from .commands.restart_pauses import RestartPauses
 from .fencing.fencer import Fencer

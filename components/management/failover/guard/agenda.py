@@ -5,8 +5,8 @@ Stops and recurring checks can overlap, and so have schedules of their own: see 
 
 from collections.abc import Iterable
 
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.model.steps import Step
+from covey.components.records.failover import Definition, ResourceRef
 
 STANDBY_PROBE_SECONDS = 30.0
 """The time between probes of a stopped service."""

@@ -3,8 +3,8 @@
 from collections.abc import Collection
 
 import covey
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.model.steps import Operation, Outcome, Step
+from covey.components.records.failover import Definition, ResourceRef
 
 TOLERANCE_SECONDS = 10.0
 """How long a check may be overdue before the service is shown as failing, and by default how long checks may fail."""

@@ -4,7 +4,7 @@ Each move has a stop and a start, which should raise no alert. One that takes to
 failure, is *stalled*: the service then counts as down.
 """
 
-from covey.components.interfaces.failover import Definition
+from covey.components.records.failover import Definition
 
 from .checks import STALLED_START_SECONDS
 from .stopping import StopSequence

@@ -6,8 +6,8 @@ progress then times out without having had its time.
 
 from collections.abc import Iterable
 
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.model.steps import Operation, Outcome, Step
+from covey.components.records.failover import ResourceRef
 
 
 class Excuses:

@@ -11,8 +11,9 @@ from urllib.parse import quote
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import START_SUFFIX, ResourceRef, StartSummary, read_start_records
 from covey.components.management.failover.model.messages import Plan
+from covey.components.records.failover import ResourceRef
+from covey.components.records.guard_files import START_SUFFIX, StartSummary, read_start_records
 
 log = logging.getLogger("covey.failover.guard")
 

@@ -18,7 +18,6 @@ from typing import Any
 
 import covey
 import psutil
-from covey.components.interfaces.failover import Phase, ResourceRef
 from covey.components.management.failover.host.processes import (
     Targets,
     find_leaders,
@@ -31,6 +30,7 @@ from covey.components.management.failover.model.resources import observed_hazard
 from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Outcome, Step
 from covey.components.management.failover.model.worker_messages import Observation, Result
 from covey.components.policy.resource_states import is_unit
+from covey.components.records.failover import Phase, ResourceRef
 from covey.controllers.commands.service_processes import service_tag
 from covey.controllers.host.cgroups import cgroup_root
 from msgspec.structs import replace

@@ -6,8 +6,8 @@ here means "needs a stop". That includes one whose start or stop has begun and h
 
 from collections.abc import Collection, Iterable
 
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.model.steps import Outcome
+from covey.components.records.failover import ResourceRef
 
 ABSENT = ("stopped", "missing")
 """What is known about a resource that needs no stop."""

@@ -6,8 +6,8 @@ a standby node too, and its failure rules the node out. `Check` decides how many
 
 from collections.abc import Collection, Iterable
 
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.model.steps import Operation, Outcome, Step
+from covey.components.records.failover import Definition, ResourceRef
 
 from .checks import Check
 

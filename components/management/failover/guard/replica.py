@@ -12,10 +12,10 @@ changed.
 from typing import Literal, NamedTuple
 
 import covey
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.model.messages import Assignment, Instance
 from covey.components.management.failover.model.steps import Cancel, Operation, Step
 from covey.components.management.failover.model.worker_messages import Result
+from covey.components.records.failover import ResourceRef
 from msgspec.structs import replace
 
 from .streams import Replay, Streams

@@ -30,9 +30,9 @@ Invariants:
 from collections.abc import Collection, Sequence
 
 import msgspec
-from covey.components.interfaces.failover import Definition, Phase, ResourceRef
 from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, Order, Status, common_prefix
 from covey.components.management.failover.model.steps import Effect, Kill, Outcome, Step
+from covey.components.records.failover import Definition, Phase, ResourceRef
 
 from .agenda import Agenda
 from .checks import AdditionFailure, Failures, HoldDown

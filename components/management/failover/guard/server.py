@@ -16,10 +16,11 @@ from pathlib import Path
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import GUARD_SOCKET, VERSION
 from covey.components.management.failover.host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
 from covey.components.management.failover.lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
 from covey.components.management.failover.model.messages import Command, Order, Report
+from covey.components.records.failover import VERSION
+from covey.components.records.guard_files import GUARD_SOCKET
 from covey.components.system.thread_reserve import PoolWithReserve
 
 from .files import GuardFiles

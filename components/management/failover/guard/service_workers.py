@@ -10,10 +10,10 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from covey.components.interfaces.failover import Phase, ResourceRef
 from covey.components.management.failover.model.messages import Plan, Source
 from covey.components.management.failover.model.steps import Step
 from covey.components.management.failover.model.worker_messages import Result
+from covey.components.records.failover import Phase, ResourceRef
 
 from .launcher import Launcher
 from .worker_link import WorkerLink

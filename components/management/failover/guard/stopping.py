@@ -11,9 +11,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.model.messages import Order
 from covey.components.management.failover.model.steps import Cancel, Effect, Kill, Outcome, Step
+from covey.components.records.failover import Definition, ResourceRef
 
 VERIFY_INTERVAL_SECONDS = 0.2
 """The time between probes of a resource that is still active after its stop action has succeeded."""

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import msgspec
 import psutil
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.lines import (
     HEARTBEAT_SECONDS,
     HUNG_HEARTBEATS,
@@ -22,6 +21,7 @@ from covey.components.management.failover.lines import (
 from covey.components.management.failover.model.messages import Source
 from covey.components.management.failover.model.steps import Step
 from covey.components.management.failover.model.worker_messages import Heartbeat, Interrupt, LogLine, Perform, Result
+from covey.components.records.failover import ResourceRef
 
 from .launcher import Launcher
 

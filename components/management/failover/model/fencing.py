@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import Literal
 
-from covey.components.interfaces.failover import State
+from covey.components.records.failover import State
 
 from .messages import Device
 from .placement import Situation

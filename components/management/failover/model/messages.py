@@ -1,6 +1,6 @@
 """The registry values of failover, and the messages between the component and its guard. Pure: no I/O.
 
-The values that the core reads too, such as `Definition` and `State`, are in `interfaces/failover.py`.
+The values that the core reads too, such as `Definition` and `State`, are in `records/failover.py`.
 Nodes are identified by name. Deadlines are seconds on `covey.lease_clock()`, and never leave their host.
 """
 
@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
-from covey.components.interfaces.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
+from covey.components.records.failover import PREFIX, Definition, MemberSummary, ResourceRef, StatusSummary
 
 RECOVERIES = PREFIX + "recoveries/"
 """For each service, the last `Event` of the kind `RECOVERED`."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from covey.components.interfaces.failover import ONLY_A_STOP, ServiceRecords
-from covey.components.interfaces.shutdown import SHUTDOWN
+from covey.components.records.failover import ONLY_A_STOP, ServiceRecords
+from covey.components.records.shutdown import SHUTDOWN
 
 from .messages import Event, Member, Mode, Order, Status
 from .replication import Replication

@@ -52,7 +52,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from covey.components.interfaces.failover import Definition, Roster, State
+from covey.components.records.failover import Definition, Roster, State
 from msgspec.structs import replace
 
 from .messages import Assignment, Instance

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator, Mapping
 
-from covey.components.interfaces.failover import OTHER_UNIT_SUFFIXES, Definition, ResourceRef
 from covey.components.policy.resource_states import Values, evaluate_requirement, evaluate_running, is_unit, read_state
+from covey.components.records.failover import OTHER_UNIT_SUFFIXES, Definition, ResourceRef
 
 from .messages import Hazard, Source
 from .steps import Operation, Outcome

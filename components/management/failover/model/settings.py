@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from covey.components.interfaces.failover import ResourceRef
+from covey.components.records.failover import ResourceRef
 
 from .messages import Digests, Hazard
 from .resources import is_agent

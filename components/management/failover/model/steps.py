@@ -6,7 +6,7 @@ Steps are compared by identity, so the result of one that was abandoned cannot b
 from dataclasses import dataclass
 from typing import Literal
 
-from covey.components.interfaces.failover import ResourceRef
+from covey.components.records.failover import ResourceRef
 
 from .messages import Assignment
 

@@ -2,7 +2,7 @@
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import ResourceRef
+from covey.components.records.failover import ResourceRef
 
 from .messages import Assignment, Digests, Hazard, Source
 from .steps import Operation, Outcome

@@ -7,10 +7,10 @@ from importlib import import_module
 import pytest
 import yaml
 from covey.bus.rpc.client import connect
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.resources import DeclaredDifference, DeclaredStatus
 from covey.components.management.declared.node.reporting.status import NodeStatus
 from covey.components.operations import corrections
+from covey.components.records.hold import HOLD_KEY
 from covey.errors import Failed
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package

@@ -6,7 +6,7 @@ from typing import Any
 
 import psutil
 import pytest
-from covey.components.interfaces.failover import MEMBERS
+from covey.components.records.failover import MEMBERS
 from covey.errors import Refused
 from covey.testing import Clock, HostedCluster, clock, cluster
 from support.failover.pumps import SERVICE, pumps, wait_for_state

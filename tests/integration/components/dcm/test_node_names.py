@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from covey.components.interfaces.nodes import FORMER_NAMES_PREFIX
 from covey.components.management.diagnostics.doctor import settings_limits
 from covey.components.management.failover.component import rpc
+from covey.components.records.registry_keys import FORMER_NAMES_PREFIX
 from covey.components.sections import node_names
 from covey.errors import InvalidFile, NodeOnline, NotFound, Refused
 from covey.testing import clock, cluster

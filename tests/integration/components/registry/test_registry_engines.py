@@ -15,8 +15,8 @@ import pytest
 from covey import errors
 from covey.bus.rpc.client import connect
 from covey.bus.server.grants import Grant
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.interfaces.resources import ACTOR_LOCKS
+from covey.components.records.hold import HOLD_KEY
 from covey.components.registry import administration
 from covey.components.registry.runtime import forwarding
 from covey.config.capabilities import SCOPED_REQUEST_IDS

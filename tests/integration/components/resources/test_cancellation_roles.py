@@ -7,7 +7,7 @@ import pytest
 import yaml
 from covey.bus.messages import Role
 from covey.bus.rpc.services import service
-from covey.components.interfaces.hold import REMOVALS_KEY
+from covey.components.records.hold import REMOVALS_KEY
 from covey.errors import ChangedMeanwhile, Denied
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus.messages import Role
-from covey.components.interfaces.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.apply import (
     halted_plan,
@@ -31,6 +30,7 @@ from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PR
 from covey.components.management.declared.store import halts, removals
 from covey.components.management.declared.store.leftovers import LEFTOVERS_KEY
 from covey.components.operations.removals import resources_to_undefine
+from covey.components.records.hold import REMOVALS_KEY, VERDICTS_KEY
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.messages import APPLIED_PREFIX
 from covey.components.sections import service, versions

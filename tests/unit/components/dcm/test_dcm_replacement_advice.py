@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from covey.components.dcm.membership.replacement import advise_on_unconfirmed
 from covey.components.dcm.node.name_uses import FailoverUses
-from covey.components.interfaces.failover import State
+from covey.components.records.failover import State
 
 WAIT, FENCE, CLEAR = "wait for a takeover", "`covey failover fence n2`", "`covey failover clear first --force`"
 

@@ -10,7 +10,8 @@ from covey.components.dcm.node.lifecycle_events import State
 from covey.components.dcm.status.rows import cluster_status, node_list
 from covey.components.interfaces.health import ClusterStatus, NodeStatus
 from covey.components.interfaces.liveness import CurrentView, ViewMember
-from covey.components.interfaces.registry import RegistrySummary, failures_tolerated_now
+from covey.components.interfaces.registry import RegistrySummary
+from covey.components.policy.registry_health import failures_tolerated_now
 from support.status import registry_summary, server_status
 
 NODES = {n: NodeDefinition(n, f"n{n}", f"machine-{n}", f"{n:032}", (f"127.1.0.{n}/16",), 7400) for n in (1, 2, 3)}

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from covey.components.dcm.lifecycle import guard_stop
 from covey.components.dcm.lifecycle.stop_extensions import StopExtensions
-from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET
+from covey.components.records.guard_files import GUARD_DIRECTORY, GUARD_SOCKET
 
 
 async def test_a_hung_guard_causes_a_warning_and_does_not_hold_up_the_node(tmp_path, monkeypatch, caplog) -> None:

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from covey.components.interfaces.cluster_file import NodeChange
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.declared.apply.effects import declared_effects
 from covey.components.management.declared.model.declaration import Declaration, Trigger
 from covey.components.management.failover.component.commands.effects import predict, without_nodes
@@ -13,6 +12,7 @@ from covey.components.management.failover.component.explanations.hold_plan impor
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
 from covey.components.management.failover.model.settings import depends_on
+from covey.components.records.failover import Definition, ResourceRef, State
 
 A, B, C = (ResourceRef("Job", key) for key in "abc")
 BEFORE = Definition((A, B))

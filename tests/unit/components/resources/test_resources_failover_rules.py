@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from covey.components.interfaces import failover
 from covey.components.interfaces.registry import RegistryEntry
 from covey.components.management.failover.component.sections.definition import ServiceEntry
+from covey.components.records import failover
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import is_among_units, managed_resources, needs_check
 from covey.errors import ResourceManaged

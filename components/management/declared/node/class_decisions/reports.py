@@ -8,7 +8,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from covey.bus.text.text_diff import is_long_text, unified_diff
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.resources import (
     NOT_REMOVED,
     REMOVING,
@@ -24,6 +23,7 @@ from covey.components.management.declared.node.state.entries import Assessment, 
 from covey.components.management.declared.node.state.lifecycle import Created, OnlyCopy, Stayed
 from covey.components.management.declared.node.state.record import Record
 from covey.components.management.declared.node.state.states import Changing, Failed, GivenUp, RunningActions
+from covey.components.records.hold import HELD
 from covey.components.resources.messages import ChangeRequest
 from covey.config.secrets.known_secrets import scrub
 from covey.config.secrets.secret_text import hide_private_keys

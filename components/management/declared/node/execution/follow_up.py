@@ -5,10 +5,10 @@ import threading
 from pathlib import Path
 
 from covey.bus.messages import Role
-from covey.components.interfaces.failover import GUARD_DIRECTORY
 from covey.components.management.declared.model.declaration import Trigger, source_name
 from covey.components.management.declared.node.node_decisions.actions_and_checks import Job
 from covey.components.management.declared.node.state.entries import Observation
+from covey.components.records.guard_files import GUARD_DIRECTORY
 from covey.components.resources.local.changes import was_unavailable
 from covey.components.resources.messages import SERVICE, ChangeRequest
 from covey.components.resources.rpc.change_router import audit

@@ -6,7 +6,6 @@ from dataclasses import replace
 import msgspec
 from covey.bus.rpc.timing.wakeups import Signal
 from covey.components.client.registry.listing import read_prefix
-from covey.components.interfaces.hold import HELD
 from covey.components.interfaces.resources import NOT_REMOVED, DeclaredCorrection, DeclaredDifference, DeclaredStatus
 from covey.components.interfaces.rollouts import FAILED_STATES
 from covey.components.management.declared.model.declaration import source_name
@@ -17,6 +16,7 @@ from covey.components.management.declared.node.state.declared_class import Decla
 from covey.components.management.declared.node.state.entries import Entry
 from covey.components.management.declared.node.state.workload import Workload
 from covey.components.management.declared.rollouts.blame import is_held_up
+from covey.components.records.hold import HELD
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.config.hints.suggestions import format_some
 from covey.controllers.schema.key_notation import key_text

@@ -4,12 +4,12 @@ import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.explanations.backlogs import describe_loss
 from covey.components.management.failover.component.explanations.copies import keeping_up
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.model.messages import Member, Status, common_prefix
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef
 from covey.components.records.label_states import LabelState
 from msgspec.structs import replace
 

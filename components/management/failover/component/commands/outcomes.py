@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 import covey
 from covey.components.interfaces.failover import StartOutcome
-from covey.components.interfaces.hold import HELD
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.hold import HELD
 
 # --- before a command ---------------------------------------------------------------------------------------------
 

@@ -9,12 +9,12 @@ import covey
 import msgspec
 from covey.components.interfaces.failover import Service, ServiceResource
 from covey.components.interfaces.health import Severity
-from covey.components.interfaces.hold import HELD
-from covey.components.interfaces.shutdown import SHUTDOWN
 from covey.components.management.failover.model.messages import Hazard, SlowStart, Status, Wait
 from covey.components.management.failover.model.placement import ACTIVITY, Situation
 from covey.components.management.failover.model.resources import needs_fencing
 from covey.components.management.failover.model.settings import compare_settings
+from covey.components.records.hold import HELD
+from covey.components.records.shutdown import SHUTDOWN
 from covey.config.labels import explain_no_match, format_labels
 
 from . import backlogs, copies

@@ -10,9 +10,9 @@ can renew a lease. The *owner* is the node that runs the service.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from covey.components.interfaces.failover import Definition
 from covey.components.management.failover.model.fencing import Target
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition
 from msgspec.structs import replace
 
 SHARE_LEFT_AT_RENEWAL = 0.75

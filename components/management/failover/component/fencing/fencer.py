@@ -13,7 +13,6 @@ import msgspec
 from covey.bus.polling import Poll
 from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
 from covey.components.interfaces.liveness import call_liveness
 from covey.components.interfaces.registry import call_registry
 from covey.components.management.failover.component.shared_state.history import new_event, record_event
@@ -28,6 +27,7 @@ from covey.components.management.failover.model.fencing import (
     released_services,
 )
 from covey.components.management.failover.model.messages import Device
+from covey.components.records.failover import CHECKING, FENCED, FENCING, LOCKS, MEMBERS, Fenced
 
 from .fence import Metadata, read_metadata, run_agent, run_fence_command
 

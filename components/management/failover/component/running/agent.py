@@ -8,7 +8,6 @@ from functools import partial
 
 import covey
 from covey.bus.rpc.timing.wakeups import wait_for_event
-from covey.components.interfaces.failover import LOCKS, State
 from covey.components.interfaces.registry import call_registry
 from covey.components.management.failover.component.fencing.fencer import Fencer
 from covey.components.management.failover.component.shared_state.history import History
@@ -16,6 +15,7 @@ from covey.components.management.failover.component.shared_state.mirror import R
 from covey.components.management.failover.component.shared_state.takers import Taker
 from covey.components.management.failover.model.fencing import RETRY_SECONDS
 from covey.components.management.failover.model.messages import RECOVERED, Order, Plan
+from covey.components.records.failover import LOCKS, State
 from msgspec.structs import replace
 
 from .guard_link import GuardLink

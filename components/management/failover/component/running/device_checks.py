@@ -5,11 +5,11 @@ import logging
 from functools import partial
 
 import covey
-from covey.components.interfaces.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
 from covey.components.management.failover.component.fencing.fencer import LOCK_TTL_SECONDS, Fencer
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.interface import DeviceStatus
 from covey.components.management.failover.model.messages import Device
+from covey.components.records.failover import CHECKING, DEVICE_PROBLEMS, LOCKS
 
 from .manager import MEMBER_TTL_SECONDS
 

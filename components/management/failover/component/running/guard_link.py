@@ -12,9 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
-from covey.components.interfaces.failover import GUARD_DIRECTORY, GUARD_SOCKET, VERSION
 from covey.components.management.failover.lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
 from covey.components.management.failover.model.messages import Command, Order, Plan, Report, Status
+from covey.components.records.failover import VERSION
+from covey.components.records.guard_files import GUARD_DIRECTORY, GUARD_SOCKET
 from covey.components.system.guard_process import read_guard_pid
 
 log = logging.getLogger(__name__)

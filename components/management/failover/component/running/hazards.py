@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.failover.host.watchdog import inspect_watchdog
 from covey.components.management.failover.model.messages import Digests, Hazard, Status
@@ -24,6 +23,7 @@ from covey.components.management.failover.model.resources import (
 )
 from covey.components.management.failover.model.settings import digest_settings
 from covey.components.policy.resource_states import is_unit
+from covey.components.records.failover import Definition, ResourceRef
 from covey.controllers.host.cgroups import cgroup_root, delegated_cgroup
 
 SHOW_TIMEOUT_SECONDS = 3.0

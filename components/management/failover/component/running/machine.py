@@ -16,10 +16,10 @@ import dataclasses
 from typing import Literal, NamedTuple
 
 import msgspec
-from covey.components.interfaces.failover import ONLY_A_STOP, State
-from covey.components.interfaces.shutdown import SHUTDOWN
 from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import ONLY_A_STOP, State
+from covey.components.records.shutdown import SHUTDOWN
 from msgspec.structs import replace
 
 PREPARE_TIMEOUT_SECONDS = 1.0

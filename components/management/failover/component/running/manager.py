@@ -12,13 +12,13 @@ import covey
 import msgspec
 from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import MEMBERS, VERSION
 from covey.components.interfaces.liveness import call_liveness
 from covey.components.management.failover.component.fencing.fencer import Fencer
 from covey.components.management.failover.component.shared_state.history import History, describe_change
 from covey.components.management.failover.component.shared_state.mirror import RETRY, Mirror
 from covey.components.management.failover.component.shared_state.takers import Taker
 from covey.components.management.failover.model.messages import ORDERED, Member, Status
+from covey.components.records.failover import MEMBERS, VERSION
 from msgspec.structs import replace
 
 from .agent import Agent, Shared

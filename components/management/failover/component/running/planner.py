@@ -9,11 +9,11 @@ from contextlib import suppress
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.model.messages import Plan, Source, Wait
 from covey.components.management.failover.model.resources import narrow_source, only_adds_files
+from covey.components.records.failover import Definition, ResourceRef
 from covey.controllers.schema.queries import ControllerSummary
 
 from .hazards import HostFacts, inspect_own_host

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import Definition, ResourceRef
+from covey.components.records.failover import Definition, ResourceRef
 from covey.config.fields import strict_model
 from covey.config.fields.label_types import Selector, validate_selector
 from covey.config.fields.quantities import SIZE_PATTERN, validate_size

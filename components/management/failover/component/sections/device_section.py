@@ -8,7 +8,6 @@ from typing import Annotated, Any
 import covey
 import msgspec
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import DEVICES, Definition
 from covey.components.management.failover.component.fencing.fence import (
     Metadata,
     node_parameters,
@@ -18,6 +17,7 @@ from covey.components.management.failover.component.fencing.fence import (
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.interface import DeviceProblem, call_failover
 from covey.components.management.failover.model.messages import Device
+from covey.components.records.failover import DEVICES, Definition
 from pydantic import Field
 
 from .definition import PUBLIC, StrictModel

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import covey
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.model.resources import is_agent
 from covey.components.policy.resource_states import RUNNING, STOPPED, is_unit, state_attribute
+from covey.components.records.failover import ResourceRef
 
 UNIT_VALUES = {
     "ActiveState": (

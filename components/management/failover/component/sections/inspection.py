@@ -5,10 +5,10 @@ from contextlib import suppress
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import Definition
 from covey.components.interfaces.health import NodeStatus
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.interface import Inspection, call_failover
+from covey.components.records.failover import Definition
 
 INSPECT_TIMEOUT_SECONDS = 10.0
 """How long a node may take to start its component, and again to respond."""

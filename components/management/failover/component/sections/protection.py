@@ -6,7 +6,6 @@ from typing import Any
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import Definition
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.failover.component.explanations.explain import UNFENCED
 from covey.components.management.failover.component.shared_state.mirror import Mirror
@@ -14,6 +13,7 @@ from covey.components.management.failover.interface import Inspection
 from covey.components.management.failover.model.messages import Device
 from covey.components.management.failover.model.placement import Situation
 from covey.components.management.failover.model.resources import needs_fencing
+from covey.components.records.failover import Definition
 
 
 def fenceable_nodes(devices: Mapping[str, Any]) -> frozenset[str]:

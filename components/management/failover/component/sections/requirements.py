@@ -5,9 +5,9 @@ from ipaddress import ip_address, ip_interface
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.failover.model.resources import interpret, is_address
+from covey.components.records.failover import Definition, ResourceRef
 from covey.controllers.schema.key_notation import names_resource, to_key_text
 
 LIST_TIMEOUT_SECONDS = 3.0

@@ -7,7 +7,6 @@ from typing import Any
 
 import covey
 import msgspec
-from covey.components.interfaces.failover import SERVICES, STATES, Definition, ResourceRef
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.failover.component.commands.effects import predict, with_unmet
 from covey.components.management.failover.component.explanations.explain import (
@@ -23,6 +22,7 @@ from covey.components.management.failover.model.messages import HISTORY, RECOVER
 from covey.components.management.failover.model.resources import is_agent
 from covey.components.management.failover.model.settings import compare_settings
 from covey.components.policy.resource_states import is_unit, state_attribute
+from covey.components.records.failover import SERVICES, STATES, Definition, ResourceRef
 
 from .definition import MAX_SERVICES, ServiceEntry, as_file_entry, lease_fits, shortest_lease
 from .device_section import FencingSection

@@ -7,10 +7,10 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 import covey
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.shared_state.mirror import UNDEFINED, Mirror
 from covey.components.management.failover.host.check_command import CHECK_TIMEOUT_SECONDS
 from covey.components.management.failover.interface import call_failover
+from covey.components.records.failover import Definition, ResourceRef
 
 TRIAL_TIMEOUT_SECONDS = 2 * CHECK_TIMEOUT_SECONDS
 """How long a node may take to run the new checks."""

@@ -9,8 +9,8 @@ from functools import partial
 import covey
 import msgspec
 from covey.bus.rpc.timing.wakeups import wait_for_event
-from covey.components.interfaces.failover import SERVICES
 from covey.components.management.failover.model.messages import HISTORY, RECOVERED, RECOVERIES, Event, Recovery, Status
+from covey.components.records.failover import SERVICES
 
 from .mirror import RETRY
 

@@ -8,7 +8,13 @@ from typing import Any
 import covey
 import msgspec
 from covey.components.interfaces.dcm import call_dcm
-from covey.components.interfaces.failover import (
+from covey.components.interfaces.health import ClusterStatus, NodeStatus, main_address
+from covey.components.interfaces.registry import Comparison, Operation, call_registry
+from covey.components.management.failover.model.fencing import Target
+from covey.components.management.failover.model.messages import RECOVERIES, Device, Event, Member
+from covey.components.management.failover.model.placement import Restore, Situation
+from covey.components.records.catch_up import DECLARATIONS_GUARD_KEY
+from covey.components.records.failover import (
     DEVICES,
     FENCING,
     LOCKS,
@@ -22,15 +28,9 @@ from covey.components.interfaces.failover import (
     ResourceRef,
     State,
 )
-from covey.components.interfaces.health import ClusterStatus, NodeStatus, main_address
-from covey.components.interfaces.hold import HOLD_KEY, ROSTERS_KEY
-from covey.components.interfaces.registry import Comparison, Operation, call_registry
-from covey.components.interfaces.shutdown import SHUTDOWN_KEY
-from covey.components.management.failover.model.fencing import Target
-from covey.components.management.failover.model.messages import RECOVERIES, Device, Event, Member
-from covey.components.management.failover.model.placement import Restore, Situation
-from covey.components.records.catch_up import DECLARATIONS_GUARD_KEY
+from covey.components.records.hold import HOLD_KEY, ROSTERS_KEY
 from covey.components.records.label_states import LABEL_PREFIXES, LabelState, read_label_states
+from covey.components.records.shutdown import SHUTDOWN_KEY
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ import logging
 from functools import partial
 
 import covey
-from covey.components.interfaces.failover import RESTORED_KEY
+from covey.components.records.failover import RESTORED_KEY
 
 from .mirror import RETRY, Mirror
 

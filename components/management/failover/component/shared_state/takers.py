@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import covey
-from covey.components.interfaces.failover import GUARD_DIRECTORY, started_services
 from covey.components.interfaces.registry import call_registry
 from covey.components.management.failover.model.messages import TAKERS
+from covey.components.records.guard_files import GUARD_DIRECTORY, started_services
 
 READ_TIMEOUT_SECONDS = 3.0
 

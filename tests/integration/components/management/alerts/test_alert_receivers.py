@@ -11,9 +11,9 @@ from covey.bus import wall_clock
 from covey.bus.rpc.client import connect
 from covey.bus.wall_clock import current_timestamp
 from covey.components.dcm.storage.store import write_document
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.alerts.conditions.payloads import build_payload, webhook_body
 from covey.components.management.alerts.definitions import Condition, Record, Transition, Webhook
+from covey.components.records.hold import HOLD_KEY
 from covey.errors import QuotaExceeded
 from covey.testing import HostedNode, clock, cluster, node
 from support.http_receiver import Receiver, http_receiver

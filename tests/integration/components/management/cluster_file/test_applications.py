@@ -17,10 +17,10 @@ from covey.components.client.failover_readiness import _read_services
 from covey.components.client.registry.api import Registry
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
 from covey.components.dcm.node import applications
-from covey.components.interfaces import failover
 from covey.components.interfaces.registry import call_registry
 from covey.components.management.diagnostics.support.redactor import Redactor
 from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
+from covey.components.records import failover
 from covey.errors import Denied, InvalidFile
 from covey.testing import Clock, clock, cluster, node
 from support.bus.other_users import AS_OPERATOR, AS_USER, UID, USER, other_users

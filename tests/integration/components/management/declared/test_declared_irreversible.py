@@ -3,8 +3,8 @@
 import pytest
 import yaml
 from covey.bus.rpc.client import connect
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.declared.apply import context
+from covey.components.records.hold import HOLD_KEY
 from covey.controllers.builtin.file import store
 from covey.errors import ChangedMeanwhile, Failed, Refused
 from covey.testing import clock, cluster

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import yaml
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.interfaces.hold import REMOVALS_KEY
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.removals import Removals
 from covey.components.management.declared.rollouts.state import Change, Node, Progress, Rollout
 from covey.components.management.declared.rollouts.succession import MAX_COMPANIONS
+from covey.components.records.hold import REMOVALS_KEY
 from covey.testing import clock, cluster
 from msgspec import convert
 from support.nodes.fake_packages import put_package

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 from covey.bus.rpc.client import connect
-from covey.components.interfaces.hold import HOLD_KEY, REMOVALS_KEY
+from covey.components.records.hold import HOLD_KEY, REMOVALS_KEY
 from covey.errors import InvalidFile, Refused
 from covey.testing import clock, cluster
 from support.nodes.fake_packages import put_package

@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.sections.section import FailoverSection
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 from covey.components.sections.plan import ClusterFile
 from covey.components.sections.section import check_without_cluster
 from covey.testing import clock, cluster

@@ -1,8 +1,8 @@
 """The warning that a long lease does not protect a service on an inline node. In-process nodes are inline."""
 
 import pytest
-from covey.components.interfaces.failover import Definition
 from covey.components.management.failover.component.running.hazards import INLINE_NODE, inspect_host
+from covey.components.records.failover import Definition
 from covey.testing import clock, cluster
 from support.failover.valves import define, valves, wait_until_running
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from covey.components.interfaces.failover import SERVICES, Definition, ResourceRef
 from covey.components.management.failover.component.sections.protection import ProtectionCheck
 from covey.components.management.failover.model.resources import needs_fencing
+from covey.components.records.failover import SERVICES, Definition, ResourceRef
 from covey.errors import InvalidFile
 from covey.testing import HostedNode, clock, cluster
 from support.failover.devices import Devices

@@ -6,10 +6,10 @@ import json
 import pytest
 from covey.bus.rpc.client import connect
 from covey.components.client.cluster_readiness import wait_until_ready
-from covey.components.interfaces.failover import SERVICES, STATES
-from covey.components.interfaces.hold import HOLD_KEY
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, PROGRESS_KEY
 from covey.components.records.catch_up import CAUGHT_UP_PREFIX, PREREQUISITES_PREFIX
+from covey.components.records.failover import SERVICES, STATES
+from covey.components.records.hold import HOLD_KEY
 from covey.errors import Failed, InvalidFile, Refused, Timeout
 from covey.testing import clock, cluster
 from support.bus.other_users import AS_USER, other_users

@@ -1,8 +1,8 @@
 """No service waits for an unrelated one."""
 
 import pytest
-from covey.components.interfaces.failover import MEMBERS
 from covey.components.management.failover.component.sections import inspection
+from covey.components.records.failover import MEMBERS
 from covey.testing import clock, cluster
 from support.failover.valves import PATIENCE_SECONDS, define, valves, wait_until_running
 

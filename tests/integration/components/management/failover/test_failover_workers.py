@@ -9,13 +9,13 @@ from pathlib import Path
 
 import psutil
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.guard.launcher import Launcher
 from covey.components.management.failover.guard.service_workers import ServiceWorkers
 from covey.components.management.failover.guard.worker_link import WorkerLink
 from covey.components.management.failover.lines import HUNG_HEARTBEATS
 from covey.components.management.failover.model.messages import Plan
 from covey.components.management.failover.model.steps import Step
+from covey.components.records.failover import Definition, ResourceRef
 from support.failover.flags import CLASS, FlagResources
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,6 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from covey.components.interfaces.failover import State
 from covey.components.management.cluster_file import declared_units
 from covey.components.management.declared.model.declaration import Declaration, Trigger
 from covey.components.management.declared.node.class_decisions.comparison import assess
@@ -13,6 +12,7 @@ from covey.components.management.declared.node.reporting.controller_view import 
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import Observation
 from covey.components.management.declared.store.unit_record import UnitRecord
+from covey.components.records.failover import State
 from covey.components.resources.messages import ChangeRequest
 from covey.components.resources.rpc.failover_rules import ManagedResource, needs_check
 from covey.components.sections.plan import ClusterFile, Plan

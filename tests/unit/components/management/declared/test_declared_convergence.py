@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 import pytest
 from covey.bus.messages import Role
-from covey.components.interfaces.failover import State
 from covey.components.management.declared.model.assignment import Assignment, Turn
 from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Tombstone, Trigger
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
@@ -27,6 +26,7 @@ from covey.components.management.declared.node.state.entries import Observation
 from covey.components.management.declared.node.state.lifecycle import Created
 from covey.components.management.declared.node.state.states import Restore, Settled, Undefine
 from covey.components.management.declared.rollouts.state import Report
+from covey.components.records.failover import State
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.errors import Failed

@@ -3,13 +3,13 @@
 from typing import Any
 
 import pytest
-from covey.components.interfaces.failover import State
 from covey.components.management.declared.model.declaration import Declaration, interpret, resolve
 from covey.components.management.declared.node.class_decisions.change_requests import PlannedChange
 from covey.components.management.declared.node.class_decisions.comparison import assess
 from covey.components.management.declared.node.class_decisions.due_changes import plan
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import Assessment, Observation
+from covey.components.records.failover import State
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.errors import BadAttribute

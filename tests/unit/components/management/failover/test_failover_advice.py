@@ -1,7 +1,7 @@
 """Advice about registry servers suits each kind of cluster."""
 
-from covey.components.interfaces.failover import describe_way_out
 from covey.components.management.failover.component.explanations.explain import WITNESS_HINT
+from covey.components.policy.quorum_loss import describe_way_out
 
 
 def test_only_a_node_without_a_replica_points_to_a_backup() -> None:

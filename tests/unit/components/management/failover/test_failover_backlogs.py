@@ -3,12 +3,12 @@
 import dataclasses
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.declared.model.declaration import GUARD_KEY
 from covey.components.management.failover.component.explanations.backlogs import exempting, move_obstacle
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
 from covey.components.records.catch_up import DECLARATIONS_GUARD_KEY, Backlog
+from covey.components.records.failover import Definition, ResourceRef, State
 from covey.components.records.label_states import LabelState
 from msgspec.structs import replace
 

@@ -3,7 +3,6 @@
 from unittest.mock import AsyncMock
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.component.shared_state.mirror import Mirror
@@ -15,6 +14,7 @@ from covey.components.management.failover.model.fencing import (
 )
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 from msgspec.structs import replace
 from support.status import cluster_status, node_status, registry_summary, server_status
 

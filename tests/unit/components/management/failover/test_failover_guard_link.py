@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from covey.components.interfaces.failover import GUARD_DIRECTORY, VERSION
 from covey.components.management.failover import lines
 from covey.components.management.failover.component.running import guard_link
 from covey.components.management.failover.model.messages import Report, Status
+from covey.components.records.failover import VERSION
+from covey.components.records.guard_files import GUARD_DIRECTORY
 
 SILENT = """
 import socket, sys

@@ -1,10 +1,10 @@
 """Whether a planned hand-over records a failure, which is what raises `service-moved`."""
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 
 WEB = Definition((ResourceRef("Pump", "main"),))
 TOKEN = 7

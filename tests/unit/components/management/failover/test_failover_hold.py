@@ -3,13 +3,13 @@
 from itertools import product
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations.hold_plan import steps_after_hold
 from covey.components.management.failover.component.running.machine import ServiceMachine
 from covey.components.management.failover.component.shared_state.mirror import UNDEFINED
 from covey.components.management.failover.model.fencing import FenceMachine, Target
 from covey.components.management.failover.model.messages import Device, Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 
 DB = Definition((ResourceRef("A", "db"),), nodes=("n1", "n2"), fence=("off",))
 OWNED = State("n1", 7, DB.fingerprint, active=True, resources=DB.resources)

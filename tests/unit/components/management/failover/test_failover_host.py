@@ -3,7 +3,6 @@
 import subprocess
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.running.hazards import collect_hazards, inspect_host
 from covey.components.management.failover.guard.stopping import StopSequence
 from covey.components.management.failover.host import processes
@@ -11,6 +10,7 @@ from covey.components.management.failover.host.mounts import find_mount_users, i
 from covey.components.management.failover.model.messages import Order, Status
 from covey.components.management.failover.model.resources import observe_unit, observed_hazards
 from covey.components.management.failover.model.steps import Kill
+from covey.components.records.failover import Definition, ResourceRef
 from covey.controllers.builtin.service.units import find_starters, parse_units, with_parts
 
 DB, APP, SOCKET = ResourceRef("Service", "db"), ResourceRef("Service", "app"), ResourceRef("Service", "app.socket")

@@ -1,11 +1,11 @@
 """Which nodes count for a service with a selector, given the values in the registry."""
 
 import pytest
-from covey.components.interfaces.failover import MEMBERS, SERVICES, Definition, ResourceRef
 from covey.components.management.declared.rollouts.services import read_services
 from covey.components.management.failover.model.messages import Member
 from covey.components.management.failover.model.placement import Situation
 from covey.components.records.catch_up import CAUGHT_UP_PREFIX
+from covey.components.records.failover import MEMBERS, SERVICES, Definition, ResourceRef
 from covey.components.records.label_states import read_label_states
 from covey.config.labels import NO_NODE
 from msgspec import to_builtins

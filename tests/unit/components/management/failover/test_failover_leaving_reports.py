@@ -1,8 +1,8 @@
 """A start or a move waits for each node that reports, even one that is leaving."""
 
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 
 WEB = Definition((ResourceRef("Pump", "main"),))
 STOPPED = Member({"web": Status("stopped", WEB.fingerprint)})

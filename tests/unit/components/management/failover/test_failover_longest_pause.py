@@ -2,7 +2,6 @@
 
 import pytest
 from covey.components.client.locks.lease_machine import RENEWALS_PER_TTL
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations.longest_pause import (
     SHARE_LEFT_AT_RENEWAL,
     explain_longest_pause,
@@ -10,6 +9,7 @@ from covey.components.management.failover.component.explanations.longest_pause i
 from covey.components.management.failover.model.fencing import Target
 from covey.components.management.failover.model.messages import Device, Member, Status
 from covey.components.management.failover.model.placement import Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 
 WEB = Definition((ResourceRef("Pump", "main"),), lease=60)
 

@@ -9,11 +9,11 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.running import manager
 from covey.components.management.failover.component.running.guard_link import GuardLink
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.model.messages import Member, Status
+from covey.components.records.failover import Definition, ResourceRef
 from covey.testing import Clock
 
 WEB = Definition((ResourceRef("A", "address"),))

@@ -1,10 +1,10 @@
 """What an apply learns about a service that does not simply start."""
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.commands.outcomes import assess_start
 from covey.components.management.failover.model.messages import Member, Status
 from covey.components.management.failover.model.placement import Restore, Situation
+from covey.components.records.failover import Definition, ResourceRef, State
 
 WEB = Definition((ResourceRef("A", "web"),))
 TRIED = State("n1", 7, WEB.fingerprint)

@@ -11,12 +11,12 @@ from unittest.mock import Mock
 
 import covey
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.sections.expressions import find_misspelling
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.host import watchdog as watchdog_module
 from covey.components.management.failover.host.watchdog import Watchdog, inspect_watchdog
 from covey.components.management.failover.model.resources import interpret
+from covey.components.records.failover import Definition, ResourceRef, State
 from covey.controllers.runtime import standalone_resources
 
 

@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running import planner
 from covey.components.management.failover.component.running.guard_link import GuardLink
 from covey.components.management.failover.component.running.manager import Manager
 from covey.components.management.failover.component.shared_state.mirror import Mirror
 from covey.components.management.failover.model.messages import Member, Status
+from covey.components.records.failover import Definition, ResourceRef
 from support.status import cluster_status
 
 WEB, DB = Definition((ResourceRef("Address", "a"),)), Definition((ResourceRef("Database", "a"),))

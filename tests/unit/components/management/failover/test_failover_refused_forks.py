@@ -8,11 +8,11 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-from covey.components.interfaces.failover import ResourceRef
 from covey.components.management.failover.host import memory_shortage, refused_forks
 from covey.components.management.failover.lines import encode_line
 from covey.components.management.failover.model.worker_messages import Heartbeat, Perform, Result
 from covey.components.management.failover.worker import server
+from covey.components.records.failover import ResourceRef
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """What failover says about settings that differ or change, and about resources that it cannot kill."""
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef, State
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.component.running.hazards import collect_hazards, inspect_host
 from covey.components.management.failover.component.shared_state.history import describe_change
@@ -9,6 +8,7 @@ from covey.components.management.failover.model.messages import Member, SlowStar
 from covey.components.management.failover.model.placement import Situation
 from covey.components.management.failover.model.resources import narrow_source, only_adds_files
 from covey.components.management.failover.model.settings import depends_on, digest_settings
+from covey.components.records.failover import Definition, ResourceRef, State
 from covey.controllers.builtin.ocf.metadata import class_name
 from msgspec.structs import replace
 

@@ -1,11 +1,11 @@
 """The guard's state machine: stopping, killing, counting failed checks, and requirements."""
 
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.shared_state.history import describe_change
 from covey.components.management.failover.guard.runner import Runner
 from covey.components.management.failover.model.messages import Order
 from covey.components.management.failover.model.steps import Cancel, Kill, Step
+from covey.components.records.failover import Definition, ResourceRef
 from msgspec.structs import replace
 
 ADDRESS, SERVER, QUERY = ResourceRef("A", "address"), ResourceRef("B", "server"), ResourceRef("C", "query")

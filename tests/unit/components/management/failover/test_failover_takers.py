@@ -5,8 +5,8 @@ from unittest.mock import AsyncMock, Mock
 import covey
 import msgspec
 import pytest
-from covey.components.interfaces.failover import StartSummary
 from covey.components.management.failover.component.shared_state import takers
+from covey.components.records.guard_files import StartSummary
 
 BOOT = covey.read_host_boot_id()
 HOLDER = covey.LockHolder("failover.web", 7, "n1", "n1", 1, "0000000000000007", 0)

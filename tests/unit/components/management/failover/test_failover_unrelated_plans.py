@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import covey
 import pytest
-from covey.components.interfaces.failover import Definition, ResourceRef
 from covey.components.management.failover.component.running.planner import Planner
 from covey.components.management.failover.component.shared_state.mirror import Mirror
+from covey.components.records.failover import Definition, ResourceRef
 from support.status import cluster_status
 
 
