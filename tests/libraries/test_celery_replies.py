@@ -90,7 +90,7 @@ def test_a_file_name_arrives_in_headers_and_properties(app):
 
 def test_a_file_name_arrives_in_an_error_and_in_a_state(app, node, tmp_path):
     with pytest.raises(ValueError, match=FILE_NAME):
-        app.tasks["fail"].delay(FILE_NAME).get(TIMEOUT_SECONDS)
+        app.tasks["echo_error"].delay(FILE_NAME).get(TIMEOUT_SECONDS)
     block_until(lambda: connect(app.conf.broker_url).queue(app.conf.task_default_queue).count()["failed"] == 1)
     result = app.tasks["echo"].delay(1, state=FILE_NAME, until=str(tmp_path / "go"))
     block_until(lambda: result.state != "PENDING")
@@ -153,7 +153,7 @@ def test_a_caller_does_not_take_a_tasks_own_error_for_an_outage(app):
 
 
 def test_a_caller_waits_for_a_workflow_while_its_node_is_down(app, node, tmp_path):
-    echo, fail = app.tasks["echo"], app.tasks["fail"]
+    echo, fail = app.tasks["echo"], app.tasks["echo_error"]
     first = echo.s(1, until=str(tmp_path / "go"))
     workflows = [first | echo.s(), chord([first, echo.s(2)], echo.s()), first | group(echo.s() | echo.s(), echo.s())]
     results = [workflow.delay() for workflow in workflows]

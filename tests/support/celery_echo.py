@@ -20,8 +20,8 @@ def make_app(url, **settings):
             time.sleep(0.01)
         return value
 
-    @app.task(name="fail", shared=False)
-    def fail(message):
+    @app.task(name="echo_error", shared=False)
+    def echo_error(message):
         raise ValueError(message)
 
     @app.task(name="describe", bind=True, shared=False)
