@@ -34,7 +34,6 @@ from .messages import (
     CallVote,
     Census,
     Decision,
-    Entry,
     Fast,
     FastRefused,
     FastSend,
@@ -48,6 +47,7 @@ from .messages import (
     Outdated,
     Propose,
     RecoverFastResponse,
+    SlotEntry,
     Snapshot,
     Takeover,
     ViewId,
@@ -318,7 +318,7 @@ class Coordinator:
         self._send_heartbeats(now)
         self._draft_ready_groups(now)
 
-    def _restore_group(self, entries: list[Entry]) -> None:
+    def _restore_group(self, entries: list[SlotEntry]) -> None:
         """Bring a group's local replica up to the log: by decisions if none is missing, otherwise by a snapshot."""
         latest = entries[-1].state
         local = self._replica.get_or_new(latest.name, latest.base)
@@ -498,7 +498,7 @@ class Coordinator:
         decision = msgspec.structs.replace(decision, term=self.term, previous_term=group.term, base=group.base)
         next_state = Group(group.snapshot(), self._settings)
         next_state.apply(decision)
-        body = msgspec.msgpack.encode(Entry(self.term, next_state.snapshot(), decision))
+        body = msgspec.msgpack.encode(SlotEntry(self.term, next_state.snapshot(), decision))
         entry_id = f"groups/{self.epoch}/{self.term}/{decision.group}/{decision.version}"
         request = AppendSystem(
             entry_id, self.epoch, ENTRY_KIND, decision.group, body, self._settings.retained_log_entries

@@ -27,7 +27,7 @@ from covey.bus.machine import Address, Effect, Send
 from covey.components.registry.messages import AppendSystem
 
 from .fast_streams import Streams
-from .messages import ENTRY_KIND, FORGOTTEN_SLOT, Decision, Entry, Forgotten, GroupState
+from .messages import ENTRY_KIND, FORGOTTEN_SLOT, Decision, Forgotten, GroupState, SlotEntry
 from .replica import Replica
 from .settings import SYSTEM_PREFIX, Settings
 
@@ -144,7 +144,7 @@ class Forgetter:
         self._batch = Forgotten(max(highest, self._replica.floor) + 1, tuple(names))
         self._phase = Phase.COMMITTING
         # The stored form of an entry needs a group, so this one has a dummy.
-        entry = Entry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
+        entry = SlotEntry(self._term, GroupState(FORGOTTEN_SLOT), Decision(FORGOTTEN_SLOT, 0, 0), self._batch)
         entry_id = f"groups/{self._epoch}/{self._term}/floor={self._batch.floor}"
         self._append(entry_id, FORGOTTEN_SLOT, msgspec.msgpack.encode(entry), RETAINED_BATCHES)
 

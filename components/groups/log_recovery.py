@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from .messages import FORGOTTEN_SLOT, TAKEOVER_SLOT, Entry, Forgotten, Takeover
+from .messages import FORGOTTEN_SLOT, TAKEOVER_SLOT, Forgotten, SlotEntry, Takeover
 
 
 class RecoveredLog(NamedTuple):
@@ -22,7 +22,7 @@ class RecoveredLog(NamedTuple):
 
     takeovers: list[int]
     latest: Takeover | None
-    groups: dict[str, list[Entry]]
+    groups: dict[str, list[SlotEntry]]
     uncleared: Forgotten
 
 
@@ -40,10 +40,10 @@ def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
             if latest is None or takeover_rank(takeover) > takeover_rank(latest):
                 takeovers.append(index)
                 latest = takeover
-    groups: dict[str, list[Entry]] = {}
+    groups: dict[str, list[SlotEntry]] = {}
     for slot, index, _, body in ordered:
         if slot != TAKEOVER_SLOT:
-            entry = msgspec.msgpack.decode(body, type=Entry)
+            entry = msgspec.msgpack.decode(body, type=SlotEntry)
             next_takeover = bisect_right(takeovers, entry.term)
             if next_takeover == len(takeovers) or takeovers[next_takeover] > index:
                 groups.setdefault(slot, []).append(entry)
@@ -53,7 +53,7 @@ def recover_log(entries: Iterable[tuple[str, int, int, bytes]]) -> RecoveredLog:
     return RecoveredLog(takeovers, latest, groups, uncleared)
 
 
-def _find_uncleared(batches: list[Entry], groups: dict[str, list[Entry]]) -> Forgotten:
+def _find_uncleared(batches: list[SlotEntry], groups: dict[str, list[SlotEntry]]) -> Forgotten:
     """Return the last batch of forgotten groups, reduced to the groups whose old entries are still in the log.
 
     Empty groups are *forgotten* (deleted) in batches; see `forgetting.py`. A batch's `floor` exceeds the versions of

@@ -211,7 +211,7 @@ class Forgotten(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
 
 
-class Entry(msgspec.Struct, frozen=True):
+class SlotEntry(msgspec.Struct, frozen=True):
     """A log entry in the group's slot. The latest entry alone restores the group.
 
     It is void if a `Takeover` lies between index `term` and the entry. In the slot `/forgotten`, only `term` and

@@ -21,7 +21,7 @@ from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchang
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
-from .jobs import NO_DATA, Holder, Job
+from .jobs import NO_DATA, Holder, QueuedJob
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
@@ -29,7 +29,7 @@ from .offers import has_other_news, list_confirmed
 from .polls import Polls, wait_up_to
 from .records import Publication
 from .responses import Assignments, build_status, describe
-from .storage import Entry, Storage
+from .storage import JobEntry, Storage
 
 TICK_SECONDS = 0.25
 MAX_TICK_SECONDS = 1.0
@@ -53,7 +53,7 @@ class _Exchange(NamedTuple):
     """What the machine has made of an exchange. `assigned` has the jobs of the response as they were at that moment."""
 
     response: Exchanged
-    assigned: list[Job]
+    assigned: list[QueuedJob]
     has_ready_jobs: bool
     only_confirms: bool
     """Whether the worker only says that it has its offered job, which another dispatcher would believe too."""
@@ -281,7 +281,7 @@ class Dispatcher:
         self._uncommitted.append(asyncio.get_running_loop().create_future())
         await self._uncommitted[-1]
 
-    async def _read_bodies(self, name: str, ids: list[str], assigned: list[Job]) -> list[bytes | None]:
+    async def _read_bodies(self, name: str, ids: list[str], assigned: list[QueuedJob]) -> list[bytes | None]:
         """Return the data of jobs that were handed out. A job that was removed meanwhile has none."""
         jobs = [((name, job_id), job) for job_id, job in zip(ids, assigned, strict=True)]
         bodies = [self._bodies.take(*job) for job in jobs]
@@ -291,7 +291,7 @@ class Dispatcher:
                 bodies[position] = data if self._is_current(*jobs[position]) else None
         return bodies
 
-    def _is_current(self, key: JobKey, job: Job) -> bool:
+    def _is_current(self, key: JobKey, job: QueuedJob) -> bool:
         """Whether a job is still unfinished, and so has had its key all along."""
         current = self._table.jobs.get(key)
         return current is not None and current.spec.number == job.spec.number and current.state != "done"
@@ -313,7 +313,7 @@ class Dispatcher:
                 task.add_done_callback(lambda task: task.cancelled() or task.exception())  # Only the first one counts.
             self._end()
 
-    def _receive(self, entries: list[Entry]) -> None:
+    def _receive(self, entries: list[JobEntry]) -> None:
         self._table.now = self._now().timestamp()
         self._loader.add_new(entries)
         self._polls.wake({entry.key[0] for entry in entries})

@@ -13,11 +13,11 @@ from itertools import islice
 
 from covey.components.interfaces.queue import MAX_JOBS_PER_CALL, Cutoff, JobKey, State
 
-from .jobs import Done, Job
+from .jobs import Done, QueuedJob
 from .storage import Storage
 from .table import JobTable
 
-JobChanges = Mapping[JobKey, Job | None]
+JobChanges = Mapping[JobKey, QueuedJob | None]
 """The jobs that one commit stores. None stands for a deleted one."""
 
 
@@ -74,7 +74,7 @@ class DoneJobs:
         """
         with self._collecting_commits() as commits:
             found = await read
-        newest: dict[JobKey, Job | None] = dict(found)
+        newest: dict[JobKey, QueuedJob | None] = dict(found)
         for changes in commits:
             newest |= changes if keys is None else {key: changes[key] for key in keys if key in changes}
         for key, job in newest.items():

@@ -8,7 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from .storage import Entry, Storage
+from .storage import JobEntry, Storage
 
 BURST_JOBS = 3
 BURST_SECONDS = 0.04
@@ -24,7 +24,7 @@ POLL_SECONDS = 20.0
 class Follower:
     """Passes each key that is created after the takeover to `on_jobs`, once and in order."""
 
-    def __init__(self, storage: Storage, on_jobs: Callable[[list[Entry]], None]) -> None:
+    def __init__(self, storage: Storage, on_jobs: Callable[[list[JobEntry]], None]) -> None:
         self.is_pausing = False
         self._storage = storage
         self._on_jobs = on_jobs

@@ -134,7 +134,7 @@ class History(Struct, frozen=True, gc=False):
 NO_HISTORY = History()
 
 
-class Job(Struct, frozen=True, gc=False):
+class QueuedJob(Struct, frozen=True, gc=False):
     """What the jobs of all states have. `since` is when the job entered its `state`, and `JobTable.move` sets it."""
 
     state: ClassVar[State]
@@ -212,7 +212,7 @@ class Job(Struct, frozen=True, gc=False):
         )
 
 
-class Runnable(Job, frozen=True):
+class Runnable(QueuedJob, frozen=True):
     """A job that may still run, and so has its body. Each `to_` method returns it in another state."""
 
     body: Body
@@ -332,7 +332,7 @@ class Failed(Runnable, frozen=True):
         return False
 
 
-class Done(Job, frozen=True):
+class Done(QueuedJob, frozen=True):
     """The job has succeeded, and `result` is packed. An error in its history says why the result was not kept."""
 
     state = "done"
@@ -349,7 +349,7 @@ class Done(Job, frozen=True):
         return self.since, self.spec.number
 
 
-class Undecodable(Job, frozen=True):
+class Undecodable(QueuedJob, frozen=True):
     """Stands in for a stored value that cannot be decoded. It is shown as failed, is never written, and never runs."""
 
     state = "failed"

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from .bodies import Bodies
 from .job_keys import JOBS_PREFIX, STATES_PREFIX
-from .jobs import Delayed, Done, Job, Ready, Runnable, Undecodable
+from .jobs import Delayed, Done, QueuedJob, Ready, Runnable, Undecodable
 from .offers import Offers
 from .records import NUMBERS_PER_REVISION, apply_state, decode_job, is_state
-from .storage import Entry, Storage
+from .storage import JobEntry, Storage
 from .table import JobTable
 from .transactions import Changes
 
@@ -96,7 +96,7 @@ class Loader:
         while self._listed:
             self._listed.popitem()[1].set()
 
-    def add_new(self, entries: list[Entry]) -> None:
+    def add_new(self, entries: list[JobEntry]) -> None:
         """Add the jobs that puts have created. The dispatcher's own writes are in the table already."""
         for entry in entries:
             if not is_state(entry.value) and entry.key not in self._table.jobs:
@@ -106,7 +106,7 @@ class Loader:
                 if isinstance(job, Ready):
                     self._table.queues[entry.key[0]].last_put = entry.revision
 
-    def drop_bodies(self, changes: Mapping[JobKey, Job | None]) -> None:
+    def drop_bodies(self, changes: Mapping[JobKey, QueuedJob | None]) -> None:
         """Take the bodies of the jobs that the dispatcher has added out of the table, once they are being stored."""
         for key, job in changes.items():
             if job and job.data:
@@ -136,13 +136,13 @@ class Loader:
         self._table.finish_listing(name)
         self._offers.inherit(name, put_keys)
 
-    def _add_put(self, key: JobKey, job: Job) -> None:
+    def _add_put(self, key: JobKey, job: QueuedJob) -> None:
         """Add a job that has no stored state yet. A put stores only the length of a delay, so its end is stored now."""
         self._add(key, job)
         if isinstance(job, Delayed):
             self._table.mark_changed(key)
 
-    def _add(self, key: JobKey, job: Job) -> None:
+    def _add(self, key: JobKey, job: QueuedJob) -> None:
         """Add a stored job to the table, without its body."""
         if isinstance(job, Undecodable) and job.history.error:
             log.warning("the job %s of '%s' has failed: %s", key[1], key[0], job.history.error.message)
@@ -150,7 +150,7 @@ class Loader:
         if isinstance(job, Done):  # The formats 1 and 2 keep it here. It moves to the key of a done job.
             self._table.mark_changed(key)
 
-    def _without_body(self, key: JobKey, job: Job) -> Job:
+    def _without_body(self, key: JobKey, job: QueuedJob) -> QueuedJob:
         """Return a job without its body, and pass that to the cache."""
         if not isinstance(job, Runnable) or not job.data:
             return job

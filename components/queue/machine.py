@@ -51,7 +51,7 @@ from .jobs import (
     Failed,
     History,
     Holder,
-    Job,
+    QueuedJob,
     Ready,
     Runnable,
     Running,
@@ -398,7 +398,7 @@ class QueueMachine:
 
     # --- queries ---
 
-    def find(self, queue: str, job_id: str) -> Job:
+    def find(self, queue: str, job_id: str) -> QueuedJob:
         """Return a job; raises JobNotFound."""
         if (queue, job_id) not in self.table.jobs:
             raise covey.JobNotFound(f"the queue {queue!r} has no job {job_id!r}", "it may have expired or been removed")

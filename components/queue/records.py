@@ -29,10 +29,10 @@ from .jobs import (
     Failed,
     History,
     Holder,
-    Job,
     LostClaim,
     Offered,
     Option,
+    QueuedJob,
     Ready,
     Runnable,
     Running,
@@ -112,7 +112,7 @@ class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     expires: bool = False
 
 
-def encode_state(job: Job) -> StoredState:
+def encode_state(job: QueuedJob) -> StoredState:
     """Return the value to store for a job. It has the job's data if that is in memory, and is not shared."""
     holder = job.latest_holder or Holder("", 0)
     body = job.body if isinstance(job, Runnable) else Body(0)
@@ -146,7 +146,7 @@ def is_state(value: object) -> bool:
     return isinstance(value, dict) and "state" in value
 
 
-def decode_state(value: object) -> Job:
+def decode_state(value: object) -> QueuedJob:
     """Return the job in a value that a dispatcher of any release has written, or else an `Undecodable`."""
     try:
         stored = msgspec.convert(value, StoredState)
@@ -156,7 +156,7 @@ def decode_state(value: object) -> Job:
     return _build_job(stored)
 
 
-def _build_job(stored: StoredState) -> Job:
+def _build_job(stored: StoredState) -> QueuedJob:
     """Return a stored state as the type of that state."""
     spec = Spec(
         stored.number, stored.created, stored.attempts, stored.timeout, stored.omitted, stored.priority, stored.topic
@@ -186,7 +186,7 @@ def decode_done(value: object) -> Done:
     return job if isinstance(job, Done) else Done(job.spec, job.history, job.since, NO_DATA)
 
 
-def decode_job(value: object, revision: int, now: float) -> Job:
+def decode_job(value: object, revision: int, now: float) -> QueuedJob:
     """Return the job under a key, with its data. What a put has written is not trusted, and its delay begins now."""
     if is_state(value):
         return decode_state(value)
@@ -211,7 +211,7 @@ def decode_job(value: object, revision: int, now: float) -> Job:
     return job.to_delayed(NO_HISTORY, due=now + stored.delay) if stored.delay else job
 
 
-def apply_state(job: Job, value: object) -> Job:
+def apply_state(job: QueuedJob, value: object) -> QueuedJob:
     """Return a job from its own key in the later state that `value` has. The body is only under the job's own key."""
     if not isinstance(job, Runnable):
         return job

@@ -12,7 +12,7 @@ from msgspec import UNSET, Raw
 from msgspec.structs import asdict, replace
 
 from .job_data import NESTING_MARGIN, Data, unpack_data
-from .jobs import Done, Job
+from .jobs import Done, QueuedJob
 
 MAX_REMEMBERED_ATTEMPTS = 20_000
 
@@ -52,7 +52,7 @@ class Assignments:
         return is_repeated
 
 
-def describe(job: Job, key: JobKey, packed: bytes) -> JobDetails:
+def describe(job: QueuedJob, key: JobKey, packed: bytes) -> JobDetails:
     """Return a job as users see it, with its whole error, and with the body or the result that is in `packed`."""
     data = unpack_data(packed)
     body = _read_body_to_show(job, data)
@@ -64,7 +64,7 @@ def describe(job: Job, key: JobKey, packed: bytes) -> JobDetails:
     return details if redacted == shown else replace(details, redacted=Raw(redacted))
 
 
-def _read_body_to_show(job: Job, data: Data) -> bytes:
+def _read_body_to_show(job: QueuedJob, data: Data) -> bytes:
     """Return a job's encoded body, or that of None if it is known to be invalid, and would spoil the response."""
     error = job.history.error
     if error and error.message.startswith(INVALID_BODY):
@@ -75,7 +75,7 @@ def _read_body_to_show(job: Job, data: Data) -> bytes:
         return bytes(NO_BODY)
 
 
-def build_status(job_id: str, job: Job | None) -> JobStatus:
+def build_status(job_id: str, job: QueuedJob | None) -> JobStatus:
     """Return how far a job has got, with the result of a done one. None stands for a job that does not exist."""
     if job is None:
         return JobStatus(job_id)

@@ -37,7 +37,7 @@ from .job_keys import (
     format_key,
     parse_key,
 )
-from .jobs import Done, Job, Runnable
+from .jobs import Done, QueuedJob, Runnable
 from .records import NUMBERS_PER_REVISION, Subscription, decode_done, decode_job
 from .transactions import SUBSCRIPTIONS_PREFIX, Changes, Operation, put, split_transactions
 
@@ -62,7 +62,7 @@ class _JobUsageMethod(Protocol):
 call_job_usage = covey.Interface("registry", _JobUsageMethod)
 
 
-class Entry(NamedTuple):
+class JobEntry(NamedTuple):
     """A job's key, its stored value, and the revision that has written it."""
 
     key: JobKey
@@ -152,7 +152,7 @@ class Storage:
         """Return the registry's revision."""
         return (await self._bus.registry.ls(FENCE_KEY, limit=1, timeout=TIMEOUT_SECONDS)).revision
 
-    async def watch_jobs(self, start: int, seconds: float) -> tuple[list[Entry], int, int]:
+    async def watch_jobs(self, start: int, seconds: float) -> tuple[list[JobEntry], int, int]:
         """Return the jobs that were written from a revision on, the number of all changes, and the last revision."""
         arguments = {
             "prefix": (JOBS_PREFIX, TAKEOVER_KEY, HOLD_KEY, APPLICATIONS_PREFIX),
@@ -166,14 +166,18 @@ class Storage:
         if len(job_changes) < len(changes.events):
             await self.refresh_applications()
         puts = (each for each in job_changes if each.value is not None and _is_job_key(each.key))
-        return [Entry(parse_key(each.key), each.value, each.revision) for each in puts], len(changes.events), changes.to
+        return (
+            [JobEntry(parse_key(each.key), each.value, each.revision) for each in puts],
+            len(changes.events),
+            changes.to,
+        )
 
-    async def read_pages(self, prefix: str, queue: str) -> AsyncIterator[list[Entry]]:
+    async def read_pages(self, prefix: str, queue: str) -> AsyncIterator[list[JobEntry]]:
         """Yield a queue's keys of one kind. No page is empty, and each is read when it is asked for."""
         async for page in self._read_pages(f"{prefix}{queue}/"):
             entries = [each for each in page if _is_job_key(each.key, prefix)]
             if entries:
-                yield [Entry(parse_key(each.key), each.value, each.mod_revision) for each in entries]
+                yield [JobEntry(parse_key(each.key), each.value, each.mod_revision) for each in entries]
 
     async def read_done_pages(self, queue: str) -> AsyncIterator[dict[JobKey, Done]]:
         """Yield a queue's done jobs, like `read_pages`."""
@@ -193,7 +197,7 @@ class Storage:
         await asyncio.gather(*map(read, batched(names, MAX_PREFIXES)))
         return found
 
-    async def read_data(self, key: JobKey, job: Job) -> bytes | None:
+    async def read_data(self, key: JobKey, job: QueuedJob) -> bytes | None:
         """Return the packed body and headers of an unfinished job, or None if its key is gone."""
         name = BODIES_PREFIX + job.body.shared if isinstance(job, Runnable) and job.body.shared else format_key(key)
         try:

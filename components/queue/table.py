@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from .applications import Applications
 from .job_keys import JobUsage
-from .jobs import OVERHEAD_BYTES, Done, Failed, Job, Runnable, Running
+from .jobs import OVERHEAD_BYTES, Done, Failed, QueuedJob, Runnable, Running
 from .notes import Notes
 from .owners import Owners
 from .ranking import Ranking
@@ -124,7 +124,7 @@ class JobTable:
         self.now = 0.0
         self.uptime = 0.0
         self.last_number = last_number
-        self.jobs: dict[JobKey, Job] = {}
+        self.jobs: dict[JobKey, QueuedJob] = {}
         self.queues: defaultdict[str, Queue] = defaultdict(Queue)
         self.subscriptions = Subscriptions()
         self.applications = applications or Applications()
@@ -137,7 +137,7 @@ class JobTable:
         self.usage.set_limits(DEFAULT_QUOTA_BYTES)
         self.changed_bytes = 0
         """The size of all jobs that were ever changed, as a measure of the work that they have caused."""
-        self.changes: dict[JobKey, Job | None] = {}
+        self.changes: dict[JobKey, QueuedJob | None] = {}
         self.changed_queues: set[str] = set()
         """The queues with a job or an offer that has yet to be stored."""
         self.released_bodies: set[str] = set()
@@ -174,7 +174,7 @@ class JobTable:
             done_count = usage.results.keys.get(name, 0)
             self.queues[name] = Queue(is_listed=not unlisted, unlisted=unlisted, done_count=done_count)
 
-    def load_stored(self, key: JobKey, job: Job) -> None:
+    def load_stored(self, key: JobKey, job: QueuedJob) -> None:
         """Add a job that was read from its key in the registry. That is no change to store."""
         self._index(key, job)
         if isinstance(job, Done):
@@ -202,7 +202,7 @@ class JobTable:
         for key in self._done_in_memory - self.changes.keys():
             self._unindex(key)
 
-    def _index(self, key: JobKey, job: Job) -> None:
+    def _index(self, key: JobKey, job: QueuedJob) -> None:
         """Add a job to `jobs`, and to each index in which it belongs."""
         name, job_id = key
         queue = self.queues[name]
@@ -229,7 +229,7 @@ class JobTable:
         lease.deadlines[job_id] = self.uptime + (job.spec.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
         lease.is_shared = len(lease.job_ids) > 1
 
-    def _unindex(self, key: JobKey) -> Job:
+    def _unindex(self, key: JobKey) -> QueuedJob:
         """Remove a job from `jobs` and from all indexes, and return it."""
         name, job_id = key
         queue = self.queues[name]
@@ -289,7 +289,7 @@ class JobTable:
         self.add_queue(queue)
         self.subscriptions.load(queue, pattern)
 
-    def move(self, key: JobKey, job: Job) -> None:
+    def move(self, key: JobKey, job: QueuedJob) -> None:
         """Add or replace a job, which enters its state now. The next commit stores it."""
         if key in self.jobs:
             self._unindex(key)

@@ -11,7 +11,7 @@ import msgspec
 from covey.components.interfaces.queue import PREFIX, JobKey
 
 from .job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
-from .jobs import Done, Job, Runnable
+from .jobs import Done, QueuedJob, Runnable
 from .records import Subscription, encode_shared, encode_state
 
 Operation = dict[str, object]
@@ -27,7 +27,7 @@ MAX_KEY_BYTES = 512
 class Changes(NamedTuple):
     """What a commit stores. None deletes a job or a note. The notes are by kind and name."""
 
-    jobs: Mapping[JobKey, Job | None] = {}
+    jobs: Mapping[JobKey, QueuedJob | None] = {}
     notes: Mapping[tuple[str, str], str | None] = {}
     subscriptions: Mapping[Subscription, bool] = {}
     unused_bodies: Collection[str] = ()
@@ -105,7 +105,7 @@ def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
         yield [_Step([put(BODIES_PREFIX + name, None)])]
 
 
-def _store_job(key: JobKey, job: Job | None) -> _Step:
+def _store_job(key: JobKey, job: QueuedJob | None) -> _Step:
     """Return the writes that store a job, or that delete it if it is None.
 
     Most changes write only the key of its state. A job has data in memory when it is done, or when the dispatcher has

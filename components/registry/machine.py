@@ -62,7 +62,7 @@ from .requests.watchers import PendingWatch, Watchers
 from .requests.write_queue import RESERVE_FACTOR, QueuedWrite, WriteQueue, goes_ahead
 from .settings import Settings
 from .state import entries
-from .state.jobs import ROW_COST_BYTES, Job
+from .state.jobs import ROW_COST_BYTES, Computation
 from .state.lease_table import lease_id_at
 from .state.store import Outcome, Store
 from .storage.contents import Damage
@@ -382,9 +382,9 @@ class RegistryMachine:
         """Return roughly how large a snapshot would be now."""
         return max(quota.estimate_size(self.store), self._snapshots.schedule.snapshot_bytes)
 
-    def take_snapshot(self) -> Job[mmap]:
+    def take_snapshot(self) -> Computation[mmap]:
         """Return a job that encodes the state as it is now."""
-        return Job(self._snapshots.encode(self.store))
+        return Computation(self._snapshots.encode(self.store))
 
     def install_snapshot(self, store: Store, position: Position, size: int) -> None:
         """Replace the state and the log with those of the primary's snapshot of `size` bytes."""

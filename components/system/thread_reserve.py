@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 
-class Job[T](Future[T]):
+class PoolJob[T](Future[T]):
     """The result of a call. A job is *abandoned* once its caller has cancelled it, although its thread runs on."""
 
     is_abandoned = False
@@ -24,13 +24,13 @@ class PoolWithReserve(ThreadPoolExecutor):
 
     def __init__(self, max_workers: int | None = None) -> None:
         super().__init__(max_workers)
-        self.running: dict[threading.Thread, Job[Any]] = {}
+        self.running: dict[threading.Thread, PoolJob[Any]] = {}
         self._reserve = ThreadPoolExecutor(1, "reserve")
         self._reserve.submit(lambda: None)
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call, which runs at most once."""
-        result: Job[T] = Job()
+        result: PoolJob[T] = PoolJob()
         claim = threading.Lock()
 
         def run() -> None:

@@ -16,7 +16,7 @@ from covey.controllers.schema.conformance import must_report
 from covey.controllers.schema.description import Description, read_description
 
 from .hook_checks import check_hooks
-from .package import Entry, Package
+from .package import DeclaredEntryPoint, Package
 from .source_analysis import (
     ActionMethod,
     Code,
@@ -61,7 +61,9 @@ def read_located_description(path: Path) -> LocatedDescription:
     return LocatedDescription(source, root, description, findings)
 
 
-def check_entry(package: Package, code: Code, entry: Entry, files: dict[Path, LocatedDescription]) -> Iterator[Finding]:
+def check_entry(
+    package: Package, code: Code, entry: DeclaredEntryPoint, files: dict[Path, LocatedDescription]
+) -> Iterator[Finding]:
     """Check one controller and add its description file to `files`."""
     earlier_findings = len(code.findings)
     controller = code.controller(entry)
@@ -108,7 +110,7 @@ def check_entry(package: Package, code: Code, entry: Entry, files: dict[Path, Lo
     yield from _check_attributes(described, controller, code, entry)
 
 
-def bad_entry_point_finding(package: Package, code: Code, entry: Entry) -> Finding:
+def bad_entry_point_finding(package: Package, code: Code, entry: DeclaredEntryPoint) -> Finding:
     """Return the finding for an entry point whose module or class does not exist."""
     module = code.module(entry.module)
     if module is None:
@@ -196,7 +198,7 @@ def _check_methods(described: LocatedDescription, controller: ControllerCode) ->
 
 
 def _check_attributes(
-    described: LocatedDescription, controller: ControllerCode, code: Code, entry: Entry
+    described: LocatedDescription, controller: ControllerCode, code: Code, entry: DeclaredEntryPoint
 ) -> Iterator[Finding]:
     assert described.description is not None
     classes = {description.name: description for description in described.description.classes}

@@ -27,7 +27,7 @@ _TOML_ERROR_POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 
 
 @dataclass(frozen=True)
-class Entry:
+class DeclaredEntryPoint:
     """An entry point, `name = "module:attribute"`, and its position."""
 
     name: str
@@ -43,10 +43,10 @@ class Package:
     directory: Path
     source: Source
     name: str = ""
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[DeclaredEntryPoint, ...] = ()
     roots: tuple[Path, ...] = ()
     project: Mapping[str, Any] = field(default_factory=dict)
-    hooks: tuple[Entry, ...] = ()
+    hooks: tuple[DeclaredEntryPoint, ...] = ()
 
     def module(self, name: str) -> Path | None:
         """Return the file of a module by its dotted name."""
@@ -103,9 +103,9 @@ def read_package(directory: Path) -> tuple[Package | None, list[Finding]]:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         return None, [source.finding("bad_project", start, f"the file cannot be read: {reason}")]
     groups = _get_table(project, "project", "entry-points")
-    entries: list[Entry] = []
+    entries: list[DeclaredEntryPoint] = []
     findings = []
-    hooks: list[Entry] = []
+    hooks: list[DeclaredEntryPoint] = []
     for group in (GROUP, *_HOOK_GROUPS):
         pattern, form, target = (_CONTROLLER_ENTRY, ":Class", entries) if group == GROUP else (_HOOK_ENTRY, "", hooks)
         for name, value in _get_table(groups, group).items():
@@ -115,7 +115,7 @@ def read_package(directory: Path) -> tuple[Package | None, list[Finding]]:
                 text, hint = f"{value!r} is not a valid entry point", f'write {name} = "package.module{form}"'
                 findings.append(source.finding("bad_entry_point", position, text, hint))
             else:
-                target.append(Entry(name, matched["module"], matched["name"] or "", position))
+                target.append(DeclaredEntryPoint(name, matched["module"], matched["name"] or "", position))
     if not entries and not hooks and not findings:
         findings.append(_no_entry_point_finding(source, groups))
     source_directories = [

@@ -17,7 +17,7 @@ from covey.errors import InvalidFile, Refused, UsageError
 
 from . import templates
 from .drift import read_located_description
-from .package import PROJECT_FILE, Entry, Package, read_package
+from .package import PROJECT_FILE, DeclaredEntryPoint, Package, read_package
 from .source_analysis import Code, Function
 
 Scope = Literal["node", "cluster"]
@@ -155,7 +155,7 @@ def _plan_additional_controller(package: Package, name: str, cls: str, scope: Sc
     return replace(new_files, files={**new_files.files, package.directory / PROJECT_FILE: "\n".join(lines)})
 
 
-def _plan_additional_class(package: Package, entry: Entry, cls: str, scope: Scope) -> Plan:
+def _plan_additional_class(package: Package, entry: DeclaredEntryPoint, cls: str, scope: Scope) -> Plan:
     """Add a class to the description, and make `discover` yield one resource of it."""
     code = Code(package)
     controller = code.controller(entry)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from covey.config.loading.findings import Finding, Position, Source
 
-from .package import Entry, Package
+from .package import DeclaredEntryPoint, Package
 from .typed_module import RESOURCE_SUFFIX
 
 MAX_DEPTH = 8
@@ -141,7 +141,7 @@ class Code:
         names = [(file, ".".join(part[:-1] if part[-1] == "__init__" else part)) for file, part in parts]
         return [module for file, dotted in names if (module := self._parse(dotted, file))]
 
-    def controller(self, entry: Entry) -> ControllerCode | None:
+    def controller(self, entry: DeclaredEntryPoint) -> ControllerCode | None:
         """Return the class that an entry point refers to, or None."""
         module = self.module(entry.module)
         definition = self.find_class(module, entry.attribute) if module else None

@@ -23,7 +23,7 @@ GROWTH_INTERVAL_SECONDS = 0.02
 """How long queued jobs wait before more threads are started. It is real time, since a test may stop a loop's clock."""
 
 
-class Job(NamedTuple):
+class ThreadWork(NamedTuple):
     """Work for a thread. If none can be started, `refuse` is called instead of `run` and `announce_end`."""
 
     run: Callable[[], None]
@@ -37,15 +37,15 @@ class CallThreads:
     def __init__(self) -> None:
         self.linger_seconds = 0.0
         """How long a worker waits for another job. With 0, each job gets a new thread."""
-        self._queue: SimpleQueue[Job] = SimpleQueue()
+        self._queue: SimpleQueue[ThreadWork] = SimpleQueue()
         self._lock = threading.Lock()  # Guards the attributes below, and additions to the queue.
         self._workers = 0
         self._open_jobs = 0  # Those that are queued or running.
-        self._unannounced: list[Job] = []
+        self._unannounced: list[ThreadWork] = []
         self._has_grower = False
         self._growing = threading.Event()
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: ThreadWork) -> None:
         """Run a job soon, however long the earlier ones take."""
         if not self.linger_seconds:
             run_on_new_thread(job)
@@ -109,7 +109,7 @@ class CallThreads:
                 if self._queue.empty() or not self._growing.is_set():
                     self._announce_ends()
 
-    def _take_job(self) -> Job | None:
+    def _take_job(self) -> ThreadWork | None:
         """Wait for the next job. After None, the calling thread no longer counts as a worker."""
         while True:
             with suppress(Empty):
@@ -125,7 +125,7 @@ class CallThreads:
         self._unannounced.clear()
 
 
-def run_on_new_thread(job: Job) -> None:
+def run_on_new_thread(job: ThreadWork) -> None:
     """Run a job on a thread for which no other job waits."""
 
     def work() -> None:

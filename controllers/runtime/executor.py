@@ -36,7 +36,7 @@ from covey.errors import Cancelled, CoveyError, Failed, Gone, PluginError, Retry
 from covey.plugins import debugger, log_handlers
 from covey.plugins.tracebacks import PluginRoot, format_failure, locate_exception, locate_frame
 
-from .call_threads import CallThreads, Job, run_on_new_thread
+from .call_threads import CallThreads, ThreadWork, run_on_new_thread
 
 MAX_ABANDONED_CALLS = 4
 """Maximum number of abandoned calls of one method that still hold a thread. It does not apply to exclusive calls."""
@@ -205,7 +205,7 @@ class Executor:
 
         call = Call(label, time.monotonic(), asyncio.Event(), lambda: _frame_of_thread(call.thread), None)
         submit = run_on_new_thread if is_endless else self.threads.submit
-        submit(Job(work, lambda: self._finish(caller_loop, call), refuse))
+        submit(ThreadWork(work, lambda: self._finish(caller_loop, call), refuse))
         return call, lambda: None
 
     def _start_on_one_thread(self, label: str, function: Callable[[], Any]) -> tuple[Call, Callable[[], None]]:

@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager, suppress
 
 import covey
 import pytest
-from covey.components.client.blocking.jobs import Job
+from covey.components.client.blocking.jobs import LoopJob
 from covey.components.client.blocking.loop_thread import LoopThread, SyncIterator
 
 pytestmark = pytest.mark.cluster
@@ -47,13 +47,13 @@ def test_a_worker_that_is_interrupted_on_entry_gives_its_job_back(bus):
 
     job = bus.queue("mail").put(attempts=2)
     worker = bus.queue("mail").work(handle, drain=0)
-    with interrupted_after(Job, "wait", lambda: started.wait(60)) as _kept, worker:
+    with interrupted_after(LoopJob, "wait", lambda: started.wait(60)) as _kept, worker:
         pass
     assert bus.call("covey-queue", "job", queue="mail", id=job.id)["state"] == "ready"
 
 
 def test_a_service_that_is_interrupted_on_entry_frees_its_name(bus):
-    with interrupted_after(Job, "wait") as _kept, bus.serve("shop", {}):
+    with interrupted_after(LoopJob, "wait") as _kept, bus.serve("shop", {}):
         pass
     with bus.serve("shop", {"price": lambda: 3}):
         assert bus.call("shop", "price") == 3
@@ -61,14 +61,14 @@ def test_a_service_that_is_interrupted_on_entry_frees_its_name(bus):
 
 def test_a_member_that_is_interrupted_on_entry_leaves_its_group(bus):
     group = bus.group("team")
-    with interrupted_after(Job, "wait"), group:
+    with interrupted_after(LoopJob, "wait"), group:
         pass
     assert not any(each["members"] for each in bus.call("groups", "ls") if each["name"] == "team")
 
 
 def test_a_lock_that_is_interrupted_on_entry_is_released(bus):
     lock = bus.lock("report")
-    with interrupted_after(Job, "wait", lambda: lock.held), lock:
+    with interrupted_after(LoopJob, "wait", lambda: lock.held), lock:
         pass
     assert bus.lock_holder("report") is None
 

@@ -12,7 +12,7 @@ import pytest
 from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy, Trigger
 from covey.components.management.declared.rollouts.blame import is_held_up, needs_continuation
 from covey.components.management.declared.rollouts.services import Service, read_services, services_relying_on
-from covey.components.management.declared.rollouts.state import Node, Progress, Report, Rollout
+from covey.components.management.declared.rollouts.state import Node, Progress, Rollout, TurnReport
 from covey.components.management.declared.rollouts.stored import (
     CHANGES_KEY,
     PROGRESS_KEY,
@@ -41,7 +41,7 @@ class World:
     def __init__(self, count: int = 3, **declarations: Declaration) -> None:
         self.nodes = {f"n{number}": Node(f"id{number}", f"n{number}") for number in range(1, count + 1)}
         self.rollout = Rollout(declarations, {}, Progress())
-        self.reports: list[Report] = []
+        self.reports: list[TurnReport] = []
         self.applies = 0
         self.services: list[Service] = []
 
@@ -71,7 +71,7 @@ class World:
     def report(self, name: str, **outcome: object) -> None:
         turn = self.rollout.assignment(self.nodes[name]).turn
         assert turn is not None
-        self.reports.append(msgspec.structs.replace(Report(turn.id), **outcome))
+        self.reports.append(msgspec.structs.replace(TurnReport(turn.id), **outcome))
         self.advance()
 
     def set_online(self, name: str, is_online: bool) -> None:

@@ -16,10 +16,10 @@ from covey.components.groups.messages import (
     Announce,
     ClientGone,
     Decision,
-    Entry,
     Event,
     FetchResponse,
     Member,
+    SlotEntry,
     VoteRules,
 )
 from covey.components.groups.requests import AwaitVote, Broadcast, CastVote, Expel, JoinGroup, Poll, ProposeVote
@@ -72,7 +72,7 @@ class FakeLog:
             if not message.keep:
                 del self.slots[message.slot]
             elif not message.slot.startswith("/"):
-                decision = msgspec.msgpack.decode(message.body, type=Entry).decision
+                decision = msgspec.msgpack.decode(message.body, type=SlotEntry).decision
                 self.decisions.add(key_of(decision))
         return self.indexes[message.id]
 

@@ -25,7 +25,7 @@ from covey.components.management.declared.node.execution.journal import (
     encode_records,
 )
 from covey.components.management.declared.node.state.states import Checking, GivenUp, SetBack
-from covey.components.management.declared.rollouts.state import Progress, Report
+from covey.components.management.declared.rollouts.state import Progress, TurnReport
 from covey.components.management.declared.rollouts.stored import Applied, decode_changes
 from covey.components.management.failover.model.messages import Device
 from covey.components.resources.messages import APPLIED_PREFIX
@@ -43,7 +43,7 @@ VALUE_TYPES = {
     "/declared/": Declaration,
     "/declared-removals": Removals,
     "/declared-rollout/progress": Progress,
-    "/declared-rollout/reports/": Report,
+    "/declared-rollout/reports/": TurnReport,
     "/failover/devices/": Device,
     "/hold": Hold,
 }

@@ -328,7 +328,7 @@ def test_a_recording_is_read(release: Path) -> None:
 
 @with_releases(*GUARD_RELEASES)
 @pytest.mark.parametrize(
-    ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.Report)]
+    ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.GuardReport)]
 )
 def test_lines_of_the_guard_protocol_keep_their_meaning(release: Path, file: str, kind: type) -> None:
     lines = (release / file).read_bytes().splitlines()

@@ -76,7 +76,7 @@ def test_a_replicated_service_keeps_its_fingerprint(release: Path) -> None:
 
 @pytest.mark.parametrize("release", GUARD_RELEASES, indirect=True)
 @pytest.mark.parametrize(
-    ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.Report)]
+    ("file", "kind"), [("guard-commands.jsonl", messages.Command), ("guard-reports.jsonl", messages.GuardReport)]
 )
 def test_lines_of_the_guard_protocol_keep_their_meaning(release: Path, file: str, kind: type) -> None:
     lines = (release / file).read_bytes().splitlines()

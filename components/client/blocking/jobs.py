@@ -17,10 +17,10 @@ async def resolve(function: Callable[[], Any]) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-class Job(ABC):
+class LoopJob(ABC):
     """Only `wait` is for the waiting thread. The job is in the set `running` from its start to its end."""
 
-    def __init__(self, function: Callable[[], Any], running: set[Job]) -> None:
+    def __init__(self, function: Callable[[], Any], running: set[LoopJob]) -> None:
         self.is_finished = False
         self._function = function
         self._running = running
@@ -59,7 +59,7 @@ class Job(ABC):
         self._unfinished.release()
 
 
-class TaskJob(Job):
+class TaskJob(LoopJob):
     """Runs any function or coroutine function, in a task."""
 
     def start(self) -> None:
@@ -74,7 +74,7 @@ class TaskJob(Job):
             self._finish(task.result())
 
 
-class CallJob(Job):
+class CallJob(LoopJob):
     """Runs a plain call without a task, whose start and end would each take an iteration of the loop.
 
     The coroutine must await only futures, and need no task, as `asyncio.timeout` and a handler's deadline do.

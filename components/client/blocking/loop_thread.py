@@ -30,7 +30,7 @@ from covey.bus.transport.free_descriptors import require_descriptors
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, Timeout, UsageError, not_run
 
-from .jobs import CallJob, Job, TaskJob, resolve
+from .jobs import CallJob, LoopJob, TaskJob, resolve
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class LoopThread:
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._pid = os.getpid()
-        self._running: set[Job] = set()
+        self._running: set[LoopJob] = set()
         self._callbacks: set[object] = set()  # A token for each unfinished callback of `call_soon`.
         self._cleanups: set[asyncio.Task[None]] = set()
         self._start()
@@ -193,7 +193,7 @@ class LoopThread:
             self.check_usable()
             self._loop.call_soon_threadsafe(callback)
 
-    def _run_job(self, job: Job) -> Any:
+    def _run_job(self, job: LoopJob) -> Any:
         try:
             self.schedule(job.start)
             return job.wait()

@@ -105,12 +105,12 @@ class Enroller:
             for effect in self._machine.step(self._state.snapshot(section), input):
                 if isinstance(effect, machine.StepReached):
                     reach_step(effect.step, self._local_node)
-                elif isinstance(effect, machine.Report):
+                elif isinstance(effect, machine.WaitChanged):
                     self._report(effect)
                 else:
                     input = await self._perform(section, effect)
 
-    def _report(self, report: machine.Report) -> None:
+    def _report(self, report: machine.WaitChanged) -> None:
         self._rpc.waiting_for = report.waiting_for
         if report.waiting_for and report.new:
             log.warning("enrolment: %s", report.waiting_for)

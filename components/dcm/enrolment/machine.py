@@ -144,7 +144,7 @@ class StepReached(msgspec.Struct, frozen=True):
     step: str
 
 
-class Report(msgspec.Struct, frozen=True):
+class WaitChanged(msgspec.Struct, frozen=True):
     """What the node is waiting for has changed. Empty means nothing. `new` is false for a recent reason."""
 
     waiting_for: str
@@ -185,7 +185,7 @@ class Promote(msgspec.Struct, frozen=True):
 
 
 Action = Sleep | Survey | Bootstrap | Record | Apply | Promote
-Effect = StepReached | Report | Action
+Effect = StepReached | WaitChanged | Action
 
 _ACTION_STEPS: dict[type[Action], tuple[str, str]] = {
     Bootstrap: ("e1", "e2"),
@@ -227,7 +227,7 @@ class Applicant:
             if not effects:
                 effects = self._on_surveyed(local, input) if isinstance(input, Surveyed) else [Survey()]
         *reports, action = effects
-        assert not isinstance(action, StepReached | Report)
+        assert not isinstance(action, StepReached | WaitChanged)
         self._action = action
         after = (
             [StepReached(_ACTION_STEPS[type(last_action)][1])]
@@ -359,7 +359,7 @@ class Applicant:
             self._recent_reasons.clear()
         elif new:
             self._recent_reasons.append(waiting_for)
-        return [Report(waiting_for, new)]
+        return [WaitChanged(waiting_for, new)]
 
 
 def _check_cluster_name(probe: ServerProbe, name: str) -> ServerProbe:

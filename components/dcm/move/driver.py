@@ -20,7 +20,7 @@ from covey.components.interfaces.registry import call_registry
 from covey.errors import Busy, CoveyError, NotDefined, Refused
 
 from .hand_over import HandOver
-from .procedure import Move, Report
+from .procedure import LifecycleReport, Move
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class Mover:
         self._requests.put_nowait(force)
 
     def _on_node_state(self, state: lifecycle_events.State, cluster: str) -> None:
-        self._move.note_state(Report(state, cluster, self._daemon.machine.reason))
+        self._move.note_state(LifecycleReport(state, cluster, self._daemon.machine.reason))
         self._wakeup.set()
 
     # --- the operations of `MovingNode` -----------------------------------------------------------------------

@@ -30,7 +30,7 @@ class MovingNode(Protocol):
         """Return the monotonic time."""
 
     async def wait(self, until: float) -> None:
-        """Return at that time, or earlier if the move has received a `Report` or been abandoned."""
+        """Return at that time, or earlier if the move has received a `LifecycleReport` or been abandoned."""
 
     async def check_move(self, target: str, force: bool) -> None:
         """Raise CoveyError unless the move is possible."""
@@ -54,7 +54,7 @@ class MovingNode(Protocol):
         """Log a step, or crash there."""
 
 
-class Report(NamedTuple):
+class LifecycleReport(NamedTuple):
     """The node's lifecycle state in a cluster."""
 
     state: NodeState
@@ -74,10 +74,10 @@ class Move:
         self._node = node
         self._stays_offline = offline
         self._reached_steps: list[str] = []
-        self._reports: deque[Report] = deque()
+        self._reports: deque[LifecycleReport] = deque()
         self._deadline = 0.0
 
-    def note_state(self, report: Report) -> None:
+    def note_state(self, report: LifecycleReport) -> None:
         """Queue a change of the node's state, if the move is waiting for a join."""
         if self.state in ("moving", "returning"):
             self._reports.append(report)
@@ -137,7 +137,7 @@ class Move:
             else:
                 await self._node.wait(self._deadline)
 
-    def _has_arrived(self, report: Report) -> bool:
+    def _has_arrived(self, report: LifecycleReport) -> bool:
         """Record the node's progress in the target. Raises MoveFailed if it has stopped there."""
         if report.state in IDLE_STATES:
             self._stays_offline = report.state == "offline"

@@ -44,7 +44,7 @@ class Route(NamedTuple):
     paths: frozenset[Path]
 
 
-class Report(msgspec.Struct, frozen=True):
+class TrialReport(msgspec.Struct, frozen=True):
     """The paths of one node that worked. `error` says why there is no result."""
 
     working: frozenset[Path] = frozenset()
@@ -85,7 +85,7 @@ class Trial:
             paths.setdefault(route.origin, set()).update(route.paths)
         return paths
 
-    def evaluate(self, reports: Mapping[int, Report]) -> list[str]:
+    def evaluate(self, reports: Mapping[int, TrialReport]) -> list[str]:
         """Return warnings about what is unknown, given a report for each request. Raises Refused."""
         silent = {number: report.error for number, report in sorted(reports.items()) if report.error}
         if broken := [

@@ -18,7 +18,7 @@ from covey.config.host_port import endpoint
 from covey.errors import CoveyError, Refused
 
 from .topology import Networks
-from .trial import Path, Report, Trial
+from .trial import Path, Trial, TrialReport
 
 PATH_TIMEOUT_SECONDS = 2.5
 
@@ -47,7 +47,7 @@ async def _run_trial(bus: Client, old: Networks, new: Networks, servers: Collect
     return trial.evaluate(dict(zip(requests, reports, strict=True)))
 
 
-async def _request_report(bus: Client, networks: Networks, number: int, paths: Collection[Path]) -> Report:
+async def _request_report(bus: Client, networks: Networks, number: int, paths: Collection[Path]) -> TrialReport:
     by_target = {}
     for path in paths:
         node = networks.nodes[path.node]
@@ -57,8 +57,8 @@ async def _request_report(bus: Client, networks: Networks, number: int, paths: C
             targets=sorted(by_target)
         )
     except CoveyError as error:
-        return Report(error=error.message)
-    return Report(frozenset(by_target[target] for target in working))
+        return TrialReport(error=error.message)
+    return TrialReport(frozenset(by_target[target] for target in working))
 
 
 async def responding_targets(bus: Client, targets: Collection[str]) -> list[str]:

@@ -13,7 +13,7 @@ from covey.components.registry.requests import queries
 from covey.components.registry.requests.read_queue import ReadQueue
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records, snapshot_codec
-from covey.components.registry.state.jobs import Job, Steps
+from covey.components.registry.state.jobs import Computation, Steps
 
 from . import layout
 from .connection import Connection
@@ -22,7 +22,7 @@ from .mirror import Mirror
 
 async def _run_in_slices[T](steps: Steps[T], settings: Settings) -> T:
     """Run all steps, with a pause between slices, and return the result."""
-    job = Job(steps)
+    job = Computation(steps)
     job.advance(settings.slice_bytes)
     while not job.is_done:
         await asyncio.sleep(settings.slice_pause_seconds)

@@ -7,7 +7,7 @@ the damage carry another `run_id` and an old round, and are ignored (INV-8).
 from mmap import mmap
 
 import msgspec
-from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.jobs import Computation
 
 from .byte_window import ByteWindow
 
@@ -32,7 +32,7 @@ class SnapshotTransfer(msgspec.Struct):
     """A snapshot transfer in progress. The follower has the first `offset` bytes."""
 
     index: int
-    encoding: Job[mmap]  # Nothing is sent until this is done.
+    encoding: Computation[mmap]  # Nothing is sent until this is done.
     offset: int = 0
     offset_round: int = 0  # The round in which `offset` last changed.
     inflight: list[InFlight] = []

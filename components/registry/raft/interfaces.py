@@ -8,7 +8,7 @@ from covey.bus.machine import Effect
 from covey.components.interfaces.registry import Phase
 from covey.components.registry.settings import Settings
 from covey.components.registry.state.entries import Body, Entry
-from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.jobs import Computation
 from covey.components.registry.state.store import Store
 
 from .memory_log import Log, Position
@@ -42,7 +42,7 @@ class StateMachine(Protocol):
     def estimate_snapshot_bytes(self) -> int:
         """Return roughly how large a snapshot would be now."""
 
-    def take_snapshot(self) -> Job[mmap]:
+    def take_snapshot(self) -> Computation[mmap]:
         """Return a job that encodes the state as it is now."""
 
     def install_snapshot(self, store: Store, position: Position, size: int) -> None:

@@ -6,7 +6,7 @@ Only entries known to be committed are applied. An unknown entry type or a wrong
 import msgspec
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import entries, records, snapshot_codec
-from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.jobs import Computation
 from covey.components.registry.state.store import Store
 from covey.components.registry.storage.contents import Damage, Loaded
 
@@ -36,7 +36,7 @@ class Recovered(msgspec.Struct):
 
 def encode_snapshot(store: Store, digest: bytes) -> bytes:
     """Return the snapshot record of a store whose last entry has this digest. Blocks until it is complete."""
-    return bytes(Job(snapshot_codec.encode(store.view(), digest)).finish())
+    return bytes(Computation(snapshot_codec.encode(store.view(), digest)).finish())
 
 
 def recover(loaded: Loaded, settings: Settings, location: str = "the registry's folder") -> Recovered:
@@ -58,7 +58,9 @@ def _replay(loaded: Loaded, settings: Settings) -> Recovered:
     store, base = Store(settings), EMPTY_LOG_POSITION
     snapshot_bytes = 0
     if loaded.snapshot:
-        store, digest = Job(snapshot_codec.decode_payload(memoryview(loaded.snapshot.payload), settings)).finish()
+        store, digest = Computation(
+            snapshot_codec.decode_payload(memoryview(loaded.snapshot.payload), settings)
+        ).finish()
         base = Position(loaded.snapshot.index, loaded.snapshot.term, digest)
         snapshot_bytes = len(loaded.snapshot.payload)
     log = Log(base, membership.read_from_store(store))

@@ -9,7 +9,7 @@ from mmap import mmap
 
 from covey.bus.machine import Notify
 from covey.components.registry.state import snapshot_codec
-from covey.components.registry.state.jobs import Job, Steps
+from covey.components.registry.state.jobs import Computation, Steps
 from covey.components.registry.state.store import Store
 from covey.errors import Busy
 
@@ -29,14 +29,14 @@ class SnapshotJobs:
         self.schedule = SnapshotSchedule(
             raft.settings.snapshot_interval_bytes, recovered.log_bytes, recovered.snapshot_bytes, raft.log.base.index
         )
-        self.queue: deque[Job[None]] = deque()
+        self.queue: deque[Computation[None]] = deque()
         self._raft = raft
         self._is_taking_backup = False
         self._catch_up_bytes = 0  # What the next slice does in addition.
 
     def _start(self, steps: Steps[None]) -> None:
         """Queue a job. If none is waiting, do its first slice now, which is all that a small registry needs."""
-        job = Job(steps)
+        job = Computation(steps)
         if self.queue or not job.advance(self._raft.settings.slice_bytes):
             self.queue.append(job)
 

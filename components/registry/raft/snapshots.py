@@ -5,7 +5,7 @@ from mmap import mmap
 import msgspec
 from covey.components.registry.settings import Settings
 from covey.components.registry.state import records, snapshot_codec
-from covey.components.registry.state.jobs import Job, Steps
+from covey.components.registry.state.jobs import Computation, Steps
 from covey.components.registry.state.store import Store
 
 from .memory_log import Log, Position
@@ -19,7 +19,7 @@ class IncomingSnapshot:
         self.source, self.index, self.size = source, message.last_included_index, message.size
         self.last_message = message
         self.data = snapshot_codec.new_buffer()
-        self.decoding = Job(_decode(self.data, settings))  # It must not be advanced before the last chunk.
+        self.decoding = Computation(_decode(self.data, settings))  # It must not be advanced before the last chunk.
 
     def add_chunk(self, message: InstallSnapshot) -> None:
         """Add a chunk if it is the next. Any other is a duplicate or follows a lost one."""

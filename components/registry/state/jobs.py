@@ -13,7 +13,7 @@ ROW_COST_BYTES = 256
 """The cost of handling a key or another row, in addition to its size."""
 
 
-class Job[T]:
+class Computation[T]:
     """A computation in progress. To cancel it, drop it."""
 
     result: T

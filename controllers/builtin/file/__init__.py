@@ -65,7 +65,7 @@ _PATHS = "paths.json"
 
 
 @dataclass
-class _Entry:
+class _ListedPath:
     """A listed path. `reported` is None while it does not exist or cannot be examined; `define` then says why."""
 
     declared: Mapping[str, Any] = field(default_factory=dict)
@@ -100,7 +100,7 @@ class File(Controller, Restorable, Previewable):
         self._templates = Templates(self.node)
         self._change_lock = threading.Lock()
         self._lock = threading.Lock()  # Guards the templates and what follows. It is never held during a change.
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _ListedPath] = {}
         self._has_held_secret = self._store.load(_PATHS, dict[str, bool], {})
         """Whether each listed path has ever been declared with a secret."""
         self._stored_paths = dict(self._has_held_secret)
@@ -118,7 +118,7 @@ class File(Controller, Restorable, Previewable):
     def recover(self) -> None:
         """Clean up after a crash."""
         for path in self._has_held_secret:
-            self._entries[path] = _Entry(spec=parse_spec(path, {}))
+            self._entries[path] = _ListedPath(spec=parse_spec(path, {}))
             with suppress(Failed), locate(path, self._state) as location:
                 location.remove_temporary()
         self._changer.recover()
@@ -230,7 +230,7 @@ class File(Controller, Restorable, Previewable):
                 rendering = self._wanted_data(spec)
             except CoveyError:  # A new template reaches this node only with the request for diffs.
                 return {}
-        return self._describe(spec.path, _Entry(spec=spec, rendering=rendering))
+        return self._describe(spec.path, _ListedPath(spec=spec, rendering=rendering))
 
     def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
         """Create a file, a directory or a link."""
@@ -283,7 +283,7 @@ class File(Controller, Restorable, Previewable):
         """Compare the host's content with the declared one. A plan passes its own values, with a real `Template`."""
         path, is_given = resource.key["Path"], is_content_reference(resource.attributes.get("Template"))
         with self._lock:
-            spec = parse_spec(path, resource.attributes) if is_given else self._entries.get(path, _Entry()).spec
+            spec = parse_spec(path, resource.attributes) if is_given else self._entries.get(path, _ListedPath()).spec
         if spec is None or not spec.body:
             hint = "a node keeps the previous declarations until its turn succeeds; see `covey cluster rollout status`"
             raise Failed(f"this node enforces no Content, Template or Target for {path} at present", hint)
@@ -339,7 +339,7 @@ class File(Controller, Restorable, Previewable):
                 entry.reported = (self._describe(path, entry) or {}) | values
                 return entry.reported
 
-    def _was_found_as_declared(self, path: str, entry: _Entry) -> bool:
+    def _was_found_as_declared(self, path: str, entry: _ListedPath) -> bool:
         """Return whether a path has had its declared content without covey ever changing it."""
         history = self._store.history(path)
         if not entry.has_had_declared_content:
@@ -372,9 +372,9 @@ class File(Controller, Restorable, Previewable):
         return self._changer.can_bring_back(path, values.get("Type") or "file")
 
     @contextmanager
-    def _changing(self, path: str) -> Iterator[_Entry]:
+    def _changing(self, path: str) -> Iterator[_ListedPath]:
         """Wait for the other changes, and keep discoveries and sweeps from seeing the path meanwhile."""
-        undeclared = _Entry(spec=parse_spec(path, {}))
+        undeclared = _ListedPath(spec=parse_spec(path, {}))
         with self._change_lock:
             if cancelled():
                 raise Cancelled(f"the change of {path} did not start in time")
@@ -450,7 +450,7 @@ class File(Controller, Restorable, Previewable):
             return
         self._lacks_declarations = False
         for path in dict.fromkeys([*self._entries, *declared]):
-            entry, values = self._entries.setdefault(path, _Entry()), declared.get(path, {})
+            entry, values = self._entries.setdefault(path, _ListedPath()), declared.get(path, {})
             if entry.spec is not None and repr(values) == repr(entry.declared):  # For Python, True equals 1.
                 continue
             if bool(values) != bool(entry.declared) and path != self._changing_path:
@@ -485,7 +485,7 @@ class File(Controller, Restorable, Previewable):
             except OSError as error:
                 log.warning("cannot delete the saved copies of removed files: %s", error)
 
-    def _note_management(self, path: str, entry: _Entry) -> None:
+    def _note_management(self, path: str, entry: _ListedPath) -> None:
         """Record whether covey manages the content of a declared path, which decides whether it may remove it."""
         if not entry.declared or entry.spec is None or entry.reported is None:
             return
@@ -535,7 +535,7 @@ class File(Controller, Restorable, Previewable):
             self._note_management(path, entry)
         return changed
 
-    def _describe(self, path: str, entry: _Entry) -> dict[str, Any] | None:
+    def _describe(self, path: str, entry: _ListedPath) -> dict[str, Any] | None:
         if (spec := entry.spec) is None:
             return None
         if (spec.kind == "absent" or entry.is_left_absent) and not os.path.lexists(path):

@@ -1,7 +1,7 @@
 """The program that renders templates, in a process that a runaway template can end without harm.
 
-It reads a JSON line with a `Job` for each template, and prints a line `[text, error, warnings]`. It runs as a script
-and imports nothing of covey, so that it starts quickly.
+It reads a JSON line with a `RenderRequest` for each template, and prints a line `[text, error, warnings]`.
+It runs as a script and imports nothing of covey, so that it starts quickly.
 """
 
 import json
@@ -41,7 +41,7 @@ MAX_WARNING_SECONDS = 0.3
 """The CPU time after which the search for warnings ends."""
 
 
-class Job(NamedTuple):
+class RenderRequest(NamedTuple):
     """`stand_ins` is None for a real rendering. For a check, it names the variables whose values are made up."""
 
     source: str
@@ -234,7 +234,7 @@ def _compile(source: str, is_ansible: bool) -> Template:
     return environment.from_string(source)
 
 
-def _render(job: Job, context: dict[str, Any], max_bytes: int) -> str:
+def _render(job: RenderRequest, context: dict[str, Any], max_bytes: int) -> str:
     if job.is_ansible and not re.search("{[{%#]|^" + HEADER, job.source):
         return job.source
     if "node" in context:
@@ -296,7 +296,7 @@ def _ansible_would_render(text: str) -> bool:
     return True
 
 
-def _find_ansible_warnings(job: Job) -> Iterator[str]:
+def _find_ansible_warnings(job: RenderRequest) -> Iterator[str]:
     """Yield a warning for each variable of a template that would have another value in Ansible."""
     used = meta.find_undeclared_variables(_parse(job))
     for name in sorted(used & job.context.keys()):
@@ -306,7 +306,7 @@ def _find_ansible_warnings(job: Job) -> Iterator[str]:
         yield f"{name} is defined only in Ansible; add it to Variables"
 
 
-def _find_label_warnings(job: Job) -> list[str]:
+def _find_label_warnings(job: RenderRequest) -> list[str]:
     """Return a warning for each place where the template treats a node's label as a boolean or a number.
 
     Skip the check if a user's variable has a key `labels`. Its values need not be text, so a warning could be wrong.
@@ -319,7 +319,7 @@ def _find_label_warnings(job: Job) -> list[str]:
     return list(_load_sibling("label_tests.py")["find_label_warnings"](_parse(job)))
 
 
-def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
+def _find_warnings(job: RenderRequest, text: str, max_bytes: int) -> Iterator[str]:
     """Yield what the author of a template may not have meant. Each suspect value is tried as Ansible would see it."""
     if job.is_ansible:
         yield from _find_ansible_warnings(job)
@@ -344,7 +344,7 @@ def _find_warnings(job: Job, text: str, max_bytes: int) -> Iterator[str]:
                 yield f"{path} is empty, and is printed as None; write '', or {ANSIBLE_HINT}"
 
 
-def _describe(error: Exception, job: Job) -> str:
+def _describe(error: Exception, job: RenderRequest) -> str:
     line, message = _line_of(error, job), re.sub(r"^_(?=\w+\(\))", "", str(error)[:300])
     if isinstance(error, TemplateSyntaxError):
         message = str(error.message)
@@ -358,7 +358,7 @@ def _describe(error: Exception, job: Job) -> str:
     return f"line {line}: {message}" if line else message
 
 
-def _line_of(error: Exception, job: Job) -> int | None:
+def _line_of(error: Exception, job: RenderRequest) -> int | None:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == "<template>"]
     header_lines = 1 if job.is_ansible and job.source.startswith(HEADER) else 0
     if isinstance(error, TemplateSyntaxError):
@@ -368,11 +368,11 @@ def _line_of(error: Exception, job: Job) -> int | None:
     return None
 
 
-def _parse(job: Job) -> nodes.Template:
+def _parse(job: RenderRequest) -> nodes.Template:
     return _compile(job.source, job.is_ansible).environment.parse(job.source)
 
 
-def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
+def _may_be_due_to_stand_ins(error: Exception, job: RenderRequest) -> bool:
     """Once a stand-in has been used for more than printing, only a name outside all branches is surely undefined."""
     if not job.stand_ins or isinstance(error, TemplateSyntaxError):
         return False
@@ -394,7 +394,7 @@ def _may_be_due_to_stand_ins(error: Exception, job: Job) -> bool:
     return undefined is None or undefined[1] in assigned or (undefined[1], _line_of(error, job)) in conditional
 
 
-def _run(job: Job, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str | None, list[str]]:
+def _run(job: RenderRequest, cpu_seconds: float, max_bytes: int) -> tuple[str | None, str | None, list[str]]:
     try:
         text = _render(job, job.context if job.is_ansible else _sorted(job.context), max_bytes)
     except Exception as error:
@@ -414,7 +414,7 @@ def main(cpu_seconds: float, memory_bytes: int, output_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
     for line in sys.stdin:
         signal.setitimer(signal.ITIMER_PROF, cpu_seconds)  # The signal is not handled, so it also ends a loop in C.
-        print(json.dumps(_run(Job(*json.loads(line)), cpu_seconds, output_bytes)), flush=True)
+        print(json.dumps(_run(RenderRequest(*json.loads(line)), cpu_seconds, output_bytes)), flush=True)
 
 
 if __name__ == "__main__":

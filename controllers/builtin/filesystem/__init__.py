@@ -13,7 +13,7 @@ from covey import Controller, Failed, Found, Gone, Resource, Retry
 
 from .listed_names import ListedNames
 from .mountinfo import Mount, read_mount_table
-from .naming import Entry, choose_mounts
+from .naming import ListedMount, choose_mounts
 from .usage import ProbeResult, Usage, UsageProber
 
 
@@ -81,7 +81,7 @@ class FileSystem(Controller):
             "InodesPercentUsed": usage.inodes_percent,
         }
 
-    def _find_entry(self, point: str) -> Entry:
+    def _find_entry(self, point: str) -> ListedMount:
         listed = self._listed.names
         entry = choose_mounts(read_mount_table(), listed if point in listed else listed | {point}).get(point)
         if entry is None:

@@ -14,7 +14,7 @@ _IGNORED_TYPES = ("autofs",)
 """Probing these would trigger a mount."""
 
 
-class Entry(NamedTuple):
+class ListedMount(NamedTuple):
     """A mount to list, and a path that leads to its file system: None if other mounts cover every such path."""
 
     mount: Mount
@@ -22,7 +22,7 @@ class Entry(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def choose_mounts(table: MountTable, listed: frozenset[str]) -> dict[str, Entry]:
+def choose_mounts(table: MountTable, listed: frozenset[str]) -> dict[str, ListedMount]:
     """Return the mounts to list, by mount point. `listed` holds the mount points of the last discovery."""
     mounts = [mount for mount in table.mounts if mount.type not in _IGNORED_TYPES]
     visible = {mount for mount in mounts if table.visible(mount)}
@@ -42,7 +42,7 @@ def choose_mounts(table: MountTable, listed: frozenset[str]) -> dict[str, Entry]
         if all(mount.read_only for mount in chosen):  # Conditions usually skip read-only mounts.
             chosen += [mount for mount in reachable if not mount.read_only][:1]
         for mount in chosen:
-            entries[mount.point] = Entry(mount, mount.path if mount.path in paths else next(iter(paths), None))
+            entries[mount.point] = ListedMount(mount, mount.path if mount.path in paths else next(iter(paths), None))
     return dict(sorted(entries.items()))
 
 

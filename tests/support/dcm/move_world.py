@@ -14,7 +14,7 @@ from typing import Any
 from covey.components.dcm.definitions import Clusters
 from covey.components.dcm.identity.join_check import StoredIdentity
 from covey.components.dcm.machine import NodeMachine
-from covey.components.dcm.move.procedure import Move, Report
+from covey.components.dcm.move.procedure import LifecycleReport, Move
 from covey.components.dcm.node import lifecycle_events
 from covey.errors import CoveyError, Refused
 
@@ -207,7 +207,7 @@ class World:
 
     def report_state(self, state: lifecycle_events.State) -> None:
         if self.move:
-            self.move.note_state(Report(state, self.active_cluster or "", self.node.reason))
+            self.move.note_state(LifecycleReport(state, self.active_cluster or "", self.node.reason))
             self.after_unless_crashed(0.0, self.news.set)
 
     def advance_component(self, name: str, boot: str) -> None:

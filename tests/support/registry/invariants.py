@@ -13,7 +13,7 @@ from covey.components.registry import messages
 from covey.components.registry.raft import peer_messages
 from covey.components.registry.raft.states import State
 from covey.components.registry.state import entries, records, snapshot_codec
-from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.jobs import Computation
 from covey.errors import CoveyError, KeyNotFound, NotPrimary
 
 from support.registry.reference_model import ReferenceModel
@@ -151,7 +151,7 @@ class InvariantChecker:
             f"INV-5: {node} writes the snapshot at {index} of a replica that it no longer has"
         )
         try:
-            store, digest = Job(snapshot_codec.decode(snapshot, machine.settings)).finish()
+            store, digest = Computation(snapshot_codec.decode(snapshot, machine.settings)).finish()
         except ValueError as error:
             raise AssertionError(f"INV-5: {node} wrote an invalid snapshot: {error}") from None
         if store.generation == self.model.generation:

@@ -34,7 +34,7 @@ class Correction(msgspec.Struct, frozen=True):
     message: str
 
 
-class Report(msgspec.Struct, frozen=True):
+class DriftReport(msgspec.Struct, frozen=True):
     """What a node runs, and the `differences` that it finds by itself.
 
     `plugins` maps third-party plugins to their versions. `secrets` has a proof of each shared secret, for the caller's
@@ -50,7 +50,7 @@ class Report(msgspec.Struct, frozen=True):
     exposed_keys: tuple[str, ...] = ()
 
 
-def compare_reports(reports: Mapping[int, Report], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:
+def compare_reports(reports: Mapping[int, DriftReport], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:
     """Yield what each node has found, and where it deviates from the value that most nodes have."""
     for number, report in reports.items():
         yield from ((number, difference) for difference in report.differences)

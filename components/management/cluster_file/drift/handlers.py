@@ -21,7 +21,7 @@ from covey.errors import CoveyError
 from msgspec import UNSET
 from msgspec.structs import asdict
 
-from .comparison import Difference, Report, compare_reports
+from .comparison import Difference, DriftReport, compare_reports
 from .exposed_keys import describe_exposed_key
 from .local_report import CHECK_TIMEOUT_SECONDS, LocalReporter, ResourceCheck
 
@@ -29,7 +29,7 @@ REPORT_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS + 3.0
 
 
 class _PeerMethods(Protocol):
-    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Report: ...
+    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> DriftReport: ...
 
 
 _call_peer = Interface("dcm", _PeerMethods)
@@ -44,7 +44,7 @@ class DriftHandlers:
         self._reporter = reporter
 
     @verb(Role.COMPONENT)
-    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> Report:
+    async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> DriftReport:
         """Return what this node runs, and how that differs from its file and from the cluster's settings."""
         return await self._reporter.report(nonce, resources)
 
@@ -95,7 +95,7 @@ class DriftHandlers:
         `brief`, nothing but the declared resources is compared.
         """
         names = {number: name for number, name in self._node_names().items() if number in numbers}
-        reports: dict[int, Report] = {}
+        reports: dict[int, DriftReport] = {}
         if brief:
             checked = [number for number in names if number in with_resources]
             results = await asyncio.gather(*map(self._reporter.check_declared, checked))
@@ -144,13 +144,13 @@ class DriftHandlers:
 
     async def _compare(
         self, names: dict[int, str], resources: Mapping[int, ResourceCheck]
-    ) -> tuple[list[tuple[int, Difference]], dict[int, Report]]:
+    ) -> tuple[list[tuple[int, Difference]], dict[int, DriftReport]]:
         """Return the differences in the order of the nodes, and the reports of the nodes that responded."""
         nonce = os.urandom(NONCE_BYTES)
         requests = (self._request_report(number, nonce, resources.get(number, "skip")) for number in names)
         responses, hold = await asyncio.gather(asyncio.gather(*requests), self._find_hold(resources))
         results = dict(zip(names, responses, strict=True))
-        reports = {number: result for number, result in results.items() if isinstance(result, Report)}
+        reports = {number: result for number, result in results.items() if isinstance(result, DriftReport)}
         differences = [(number, result) for number, result in results.items() if isinstance(result, Difference)]
         differences = sorted([*differences, *compare_reports(reports, names)], key=lambda pair: pair[0])
         return [*differences, *hold], reports
@@ -167,7 +167,7 @@ class DriftHandlers:
                 return [(own_number, Difference("hold", hold, "see `covey cluster resume --plan`"))]
         return []
 
-    async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> Report | Difference:
+    async def _request_report(self, number: int, nonce: bytes, resources: ResourceCheck) -> DriftReport | Difference:
         """Return a node's report, or a difference in the state `unknown` that says why there is none."""
         replica = self._local_node.replica
         if replica is None or number == replica.node.number:

@@ -22,7 +22,7 @@ from covey.config.hints.install_hints import CURRENT_RUNTIME, is_packaged
 from covey.errors import CoveyError, InvalidFile, Refused, SecretFileError
 from covey.plugins.discovery import Candidate
 
-from .comparison import Correction, Difference, Report, compare_runtimes, compare_servers, enumerate_some
+from .comparison import Correction, Difference, DriftReport, compare_runtimes, compare_servers, enumerate_some
 from .exposed_keys import find_exposed_keys
 
 CHECK_TIMEOUT_SECONDS = 12.0
@@ -47,7 +47,7 @@ class LocalReporter:
         self._plugins = plugins
         self._dcm = call_dcm(local_node.bus, timeout=CHECK_TIMEOUT_SECONDS)
 
-    async def report(self, nonce: bytes, resources: ResourceCheck) -> Report:
+    async def report(self, nonce: bytes, resources: ResourceCheck) -> DriftReport:
         """Return the report, with proofs of the secrets for `nonce`."""
         corrected: list[Correction] = []
         results = await asyncio.gather(
@@ -64,7 +64,7 @@ class LocalReporter:
         except SecretFileError as error:
             secrets = ()
             differences.append(Difference("secret", error.message, error.hint))
-        return Report(
+        return DriftReport(
             __version__,
             self._local_node.settings.config.liveness.interval,
             {each.name: self._plugins.version_in_use(each) for each in self._third_party()},

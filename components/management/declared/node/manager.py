@@ -47,7 +47,7 @@ from .execution.class_reconciler import ClassReconciler
 from .execution.follow_up import Postponed, run_job
 from .execution.journal import Journal
 from .execution.surroundings import RETRY_SECONDS, Surroundings, now
-from .node_decisions.actions_and_checks import Job
+from .node_decisions.actions_and_checks import ActionOrCheck
 from .node_decisions.convergence import Convergence, Step
 from .reporting.backlog import BacklogBasis, find_backlog
 from .reporting.controller_view import ControllerView
@@ -121,7 +121,7 @@ class DeclaredResources:
         self._status = NodeStatus(self._surroundings, self.workload, identity.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}
         self._corrected: deque[DeclaredCorrection] = deque(maxlen=MAX_REMEMBERED_CORRECTIONS)
-        self._checks: list[tuple[Job, asyncio.Task[None]]] = []
+        self._checks: list[tuple[ActionOrCheck, asyncio.Task[None]]] = []
         """The checks that are running, so that they can be cancelled."""
         self._writers: list[tuple[Callable[[], object], asyncio.Event]] = []
         """For each task of `_start_writer`, the test of whether it has work, and the event that wakes it."""
@@ -397,7 +397,7 @@ class DeclaredResources:
                 task.cancel()
                 self._convergence.jobs.finish(now(), job, error="")  # This frees its slot, and passes no record.
 
-    async def _run_job(self, job: Job) -> None:
+    async def _run_job(self, job: ActionOrCheck) -> None:
         """Run an action or one try of a check, and note its result."""
         local = self._context.local
         node = Node(local.node, local.node_name, local.cluster_name, local.state_dir)

@@ -45,7 +45,7 @@ from .blame import has_held_up_changes, needs_continuation
 from .mirror import DeclarationMirror
 from .readings import can_dequeue
 from .services import Service, read_services
-from .state import Node, Progress, Report, Rollout, RolloutState
+from .state import Node, Progress, Rollout, RolloutState, TurnReport
 from .status import as_continuing, describe_rollout
 from .stored import CHANGES_KEY, CLUSTER_PREFIXES, PROGRESS_KEY, REPORTS_PREFIX, encode_rollout, read_nodes, read_owners
 from .succession import Identify, needs_secret_rollout, successor
@@ -280,7 +280,7 @@ class RolloutDriver:
         report = self._mirror.current_report
         if report is None:
             return
-        if key in self._entries and msgspec.convert(self._entries[key], Report) == report:
+        if key in self._entries and msgspec.convert(self._entries[key], TurnReport) == report:
             return
         value = msgspec.to_builtins(report)
         if await self._store({key: value}):
@@ -310,7 +310,7 @@ class RolloutDriver:
         if now < self._progress_seen.since + delay:
             return  # Computing a step is costly, and another node is still making them.
         reports = {key: value for key, value in self._entries.items() if key.startswith(REPORTS_PREFIX)}
-        progress = advance(rollout, excused, msgspec.convert(list(reports.values()), list[Report]), ages, services)
+        progress = advance(rollout, excused, msgspec.convert(list(reports.values()), list[TurnReport]), ages, services)
         if progress == rollout.progress:
             self._step_due = None
             self._progress_seen = _Sighting(revision, now)

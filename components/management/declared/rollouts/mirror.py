@@ -35,7 +35,7 @@ from msgspec.structs import replace
 
 from .readings import collect, with_readings
 from .services import values_under
-from .state import Node, Progress, Report, Rollout
+from .state import Node, Progress, Rollout, TurnReport
 from .stored import CHANGES_KEY, PROGRESS_KEY, Applied, decode_changes, decode_progress, read_nodes, read_owners
 
 FENCING_PREFIXES = (GUARD_KEY, HOLD_KEY, PROGRESS_KEY, REMOVALS_KEY, ACTORS_PREFIX, failover.SERVICES, failover.STATES)
@@ -75,7 +75,7 @@ class DeclarationMirror:
         self.rollout = Rollout({}, {}, Progress())
         self.rollout_changed = asyncio.Event()
         """Wakes the `RolloutDriver`."""
-        self._report: Report | None = None
+        self._report: TurnReport | None = None
         self._definition_id = definition_id
         self._assigned = Node(definition_id, "")  # This node, with its name and labels at the last assignment.
         self._bus = bus
@@ -166,7 +166,7 @@ class DeclarationMirror:
         return self._declarations.problems
 
     @property
-    def current_report(self) -> Report | None:
+    def current_report(self) -> TurnReport | None:
         """The last outcome of the turn that this node is taking, or None if it has no turn or no outcome yet."""
         turn_id = self.rollout.progress.active_turn(self._definition_id)
         if self._report is None or self._report.turn != turn_id:
@@ -222,7 +222,7 @@ class DeclarationMirror:
         """Return the revision of a key in `FENCING_PREFIXES`, or 0."""
         return self._fencing.revisions.get(key, 0)
 
-    def report(self, report: Report) -> None:
+    def report(self, report: TurnReport) -> None:
         """Note how this node's turn went, unless that turn is over. The `RolloutDriver` then stores the report."""
         if report.turn == self.rollout.progress.active_turn(self._definition_id):
             # `absent` names what the turn could not try here. That matters only for changes that still need proof.

@@ -161,7 +161,7 @@ class TurnRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 NO_TURN = TurnRecord(id="", state="offline")
 
 
-class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+class TurnReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The outcome of the turn with the id `turn`, as its node finds and stores it."""
 
     turn: str

@@ -24,7 +24,7 @@ CHANGES_KEY = "/declared-rollout/changes"
 """The changes of an open rollout, compressed. One key keeps an apply within the operations of a transaction."""
 
 REPORTS_PREFIX = "/declared-rollout/reports/"
-"""Each node's last `Report` under its number, until the rollout is complete."""
+"""Each node's last `TurnReport` under its number, until the rollout is complete."""
 
 CLUSTER_PREFIXES = (NODES_PREFIX, APPLIED_PREFIX, ACTORS_PREFIX, OWNERS_KEY, *SERVICE_PREFIXES)
 """The keys about nodes, owners and failover services on which a rollout depends."""

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from .order import TurnOrder
 from .readings import awaits_only_readings
 from .services import Service, services_of
-from .state import ACTIVE, HALTING, NO_TURN, Node, Progress, Report, Rollout, RolloutState, TurnRecord, concerns
+from .state import ACTIVE, HALTING, NO_TURN, Node, Progress, Rollout, RolloutState, TurnRecord, TurnReport, concerns
 
 STUCK_AFTER_SECONDS = 10.0
 """How long a turn may have lasted before a failure that the node retries makes the rollout stuck."""
@@ -41,7 +41,7 @@ MAX_SILENCE_SECONDS = 600.0
 def advance(
     rollout: Rollout,
     nodes: Sequence[Node],
-    reports: Iterable[Report] = (),
+    reports: Iterable[TurnReport] = (),
     ages: Mapping[str, float] = {},
     services: Sequence[Service] = (),
 ) -> Progress:
@@ -101,7 +101,7 @@ class _Step:
 
     # --- Outcomes ---
 
-    def update_active_turns(self, reports: Mapping[str, Report]) -> None:
+    def update_active_turns(self, reports: Mapping[str, TurnReport]) -> None:
         """Update each active turn from its report, which `reports` has by the turn's id."""
         nodes_by_id = {node.id: node for node in self.nodes}
         for node_id, record in self.rollout.progress.turns.items():
@@ -113,7 +113,7 @@ class _Step:
             if report and not report.failed:
                 self._mark_proved(node, record, report)
 
-    def _updated_turn(self, node: Node, record: TurnRecord, report: Report | None) -> TurnRecord:
+    def _updated_turn(self, node: Node, record: TurnRecord, report: TurnReport | None) -> TurnRecord:
         """Return the next record of an active turn, from its node's report, or else from the node's absence or silence.
 
         A report without `failed` is a success. A failure `is_final` if the node has gone back, and otherwise the node
@@ -139,7 +139,7 @@ class _Step:
         state = "lost" if policies else "failing"
         return replace(record, state=state, declaration="", message=f"it reported nothing in {limit:g} s")
 
-    def _mark_proved(self, node: Node, record: TurnRecord, report: Report) -> None:
+    def _mark_proved(self, node: Node, record: TurnRecord, report: TurnReport) -> None:
         """Mark the changes that a successful turn has proved.
 
         These are all of the node's changes, except those that it reports as `absent`, which it could not try, and those

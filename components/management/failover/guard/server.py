@@ -18,7 +18,7 @@ import covey
 import msgspec
 from covey.components.management.failover.host.watchdog import FEED_INTERVAL_SECONDS, Watchdog, is_watchdog_running
 from covey.components.management.failover.lines import HEARTBEAT_SECONDS, MAX_LINE_BYTES, encode_line, read_lines
-from covey.components.management.failover.model.messages import Command, Order, Report
+from covey.components.management.failover.model.messages import Command, GuardReport, Order
 from covey.components.records.failover import VERSION
 from covey.components.records.guard_files import GUARD_SOCKET
 from covey.components.system.thread_reserve import PoolWithReserve
@@ -50,7 +50,7 @@ class Guard:
         self._terminating = False
         self._wake = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
-        self._sent: tuple[float, Report | None] = (0.0, None)
+        self._sent: tuple[float, GuardReport | None] = (0.0, None)
 
     async def run(self, socket: Path) -> None:
         """Serve on a socket until there is nothing left to do."""
@@ -137,7 +137,7 @@ class Guard:
             return
         statuses = {name: (service.number, service.status(now)) for name, service in self._services.items()}
         is_taken = self._device is not None and not self._watchdog.armed and is_watchdog_running(self._device)
-        report = Report(statuses, VERSION, self._watchdog.problem, is_taken)
+        report = GuardReport(statuses, VERSION, self._watchdog.problem, is_taken)
         if report != self._sent[1] or now >= self._sent[0] + HEARTBEAT_SECONDS:
             self._sent = (now, report)
             self._client.write(encode_line(report))

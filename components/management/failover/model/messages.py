@@ -365,7 +365,7 @@ class Command(msgspec.Struct, frozen=True):
     watchdog: str | None = None
 
 
-class Report(msgspec.Struct, frozen=True):
+class GuardReport(msgspec.Struct, frozen=True):
     """A line from the guard: each service's status, with the number of the last command that it reflects.
 
     `watchdog_taken` means that another program uses the node's watchdog.

@@ -154,7 +154,7 @@ def test_alternating_reasons_are_new_once_and_back_off() -> None:
     applicant, reports, sleep = Applicant("me"), [], None
     for problem in ["is silent", "refuses"] * 5:
         report, sleep = applicant.step(LocalSnapshot("prod"), machine.Surveyed((ServerProbe("a", problem=problem),)))
-        reports.append(isinstance(report, machine.Report) and report.new)
+        reports.append(isinstance(report, machine.WaitChanged) and report.new)
     assert (sum(reports), sleep) == (2, machine.Sleep(1.0))
 
 

@@ -9,7 +9,7 @@ from covey.bus.transport.traffic import Traffic
 from covey.components.dcm.definitions import NetworkDefinition, NetworkTable, NodeDefinition, SubnetDefinition
 from covey.components.dcm.network.routes import compute_routes
 from covey.components.dcm.network.topology import CORE_SERVICES, Networks
-from covey.components.dcm.network.trial import MAX_PEERS, Path, Report, Trial
+from covey.components.dcm.network.trial import MAX_PEERS, Path, Trial, TrialReport
 from covey.config.host_port import host_of
 from covey.errors import Refused
 
@@ -36,11 +36,11 @@ def build(
     )
 
 
-def run(trial: Trial, works: Callable[[int, Path], bool] = lambda *_: True, **reports: Report) -> list[str]:
+def run(trial: Trial, works: Callable[[int, Path], bool] = lambda *_: True, **reports: TrialReport) -> list[str]:
     """Evaluate a trial. `reports` replaces the reports of some nodes, by name."""
     return trial.evaluate(
         {
-            number: reports.get(f"n{number}", Report(frozenset(path for path in paths if works(number, path))))
+            number: reports.get(f"n{number}", TrialReport(frozenset(path for path in paths if works(number, path))))
             for number, paths in trial.requests().items()
         }
     )
@@ -91,7 +91,7 @@ def test_a_majority_also_confirms_its_unchanged_routes() -> None:
 
 def test_an_online_node_that_does_not_report_prevents_the_change() -> None:
     with pytest.raises(Refused, match=r"n4 could not try the new routes \(no response\)"):
-        run(Trial(topology(4), topology(4, A={"dcm": 0}), [1, 2, 3, 4], SERVERS), n4=Report(error="no response"))
+        run(Trial(topology(4), topology(4, A={"dcm": 0}), [1, 2, 3, 4], SERVERS), n4=TrialReport(error="no response"))
 
 
 def test_in_a_large_cluster_each_node_tries_few_peers_and_is_tried() -> None:

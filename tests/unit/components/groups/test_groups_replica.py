@@ -6,7 +6,6 @@ from covey.components.groups.log_recovery import recover_log
 from covey.components.groups.messages import (
     TAKEOVER_SLOT,
     Decision,
-    Entry,
     Event,
     GroupsMessage,
     GroupState,
@@ -15,6 +14,7 @@ from covey.components.groups.messages import (
     Proposal,
     Propose,
     Settled,
+    SlotEntry,
     Snapshot,
     Takeover,
 )
@@ -152,7 +152,7 @@ def test_a_lagging_node_catches_up_in_bounded_batches() -> None:
 
 
 def entry(term: int, version: int) -> bytes:
-    return msgspec.msgpack.encode(Entry(term, GroupState("db", version), Decision("db", version, 1)))
+    return msgspec.msgpack.encode(SlotEntry(term, GroupState("db", version), Decision("db", version, 1)))
 
 
 def takeover(epoch: int, session: int, count: int = 1) -> bytes:

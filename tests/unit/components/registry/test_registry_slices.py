@@ -16,7 +16,7 @@ from covey.components.registry.requests.lease_timers import LeaseTimers
 from covey.components.registry.settings import MAX_KEYS_PER_LEASE, Settings
 from covey.components.registry.state import entries, records, snapshot_codec
 from covey.components.registry.state import store as store_module
-from covey.components.registry.state.jobs import Job
+from covey.components.registry.state.jobs import Computation
 from covey.components.registry.state.lease_table import Lease, LeaseTable, lease_id_at
 from covey.components.registry.state.store import Store
 from covey.errors import Busy, DiskFull
@@ -89,7 +89,7 @@ def _filled_cluster(settings: Settings = SLICED) -> Stepper:
 
 
 def _decode(record: records.Encoded) -> Store:
-    return Job(snapshot_codec.decode(record, Settings())).finish()[0]
+    return Computation(snapshot_codec.decode(record, Settings())).finish()[0]
 
 
 def _receive_whole_snapshot(sim: Stepper, number: int) -> None:
@@ -133,7 +133,7 @@ def test_a_malformed_payload_raises_only_the_documented_errors(position: int, re
     payload = records.payload_of(encode_snapshot(store, DIGEST))
     changed = payload[:position] + inserted + payload[position + removed :]
     try:
-        loaded, _ = Job(snapshot_codec.decode_payload(memoryview(changed), Settings())).finish()
+        loaded, _ = Computation(snapshot_codec.decode_payload(memoryview(changed), Settings())).finish()
     except ValueError, msgspec.MsgspecError:
         return
     assert list(loaded.ls("/")) == list(store.ls("/"))
@@ -145,7 +145,7 @@ def test_a_view_is_not_changed_by_entries_that_are_applied_while_it_is_encoded()
     lease = lease_id_at(store.index)
     _put_leased(store, [f"/app/{n}" for n in range(KEYS)], lease)
     expected = store.to_image()
-    job = Job(snapshot_codec.encode(store.view(), DIGEST))
+    job = Computation(snapshot_codec.encode(store.view(), DIGEST))
     while not job.advance(1):
         n = KEYS - store.index
         _apply(store, entries.Transaction(f"id{n}", (), ((f"/app/{n}", None), (f"/app/{n - 100}", b"\x02")), ()))

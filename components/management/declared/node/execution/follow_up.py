@@ -6,7 +6,7 @@ from pathlib import Path
 
 from covey.bus.messages import Role
 from covey.components.management.declared.model.declaration import Trigger, source_name
-from covey.components.management.declared.node.node_decisions.actions_and_checks import Job
+from covey.components.management.declared.node.node_decisions.actions_and_checks import ActionOrCheck
 from covey.components.management.declared.node.state.entries import Observation
 from covey.components.records.guard_files import GUARD_DIRECTORY
 from covey.components.resources.local.changes import was_unavailable
@@ -42,7 +42,7 @@ class Postponed(Exception):
     """An action has no result, because its controller is starting or stopping."""
 
 
-async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
+async def run_job(job: ActionOrCheck, surroundings: Surroundings, node: Node) -> str:
     """Run the action or the check of a job. Return why it has failed, without secrets, or "". Raises Postponed."""
     try:
         if job.trigger is None:
@@ -59,7 +59,7 @@ async def run_job(job: Job, surroundings: Surroundings, node: Node) -> str:
     return ""
 
 
-def _excuse_interruption(job: Job) -> bool:
+def _excuse_interruption(job: ActionOrCheck) -> bool:
     """Note that the controller has exited during a job, and return whether that was the first time.
 
     The first exit may have any cause, so the job is tried again. A second one counts as the job's failure.
@@ -71,7 +71,7 @@ def _excuse_interruption(job: Job) -> bool:
     return True
 
 
-async def _run_check(job: Job, node: Node) -> None:
+async def _run_check(job: ActionOrCheck, node: Node) -> None:
     """Run the command of a check once, and kill it if this task is cancelled. Raises Failed."""
     abort = threading.Event()
     try:
@@ -97,7 +97,7 @@ def _describe_exit(program: str, result: CommandResult) -> str:
     return f"{program} {status}: {output}" if output else f"{program} {status}"
 
 
-async def _run_action(job: Job, trigger: Trigger, surroundings: Surroundings, node: Node) -> None:
+async def _run_action(job: ActionOrCheck, trigger: Trigger, surroundings: Surroundings, node: Node) -> None:
     """Run an action of `on_change`, and audit it. Raises CoveyError or Postponed."""
     is_retry = any(record.error for record in job.current)
     names = [source_name(record.name) for record, _ in job.records]

@@ -36,7 +36,7 @@ UNRELATED_WAIT_SECONDS = 5.0
 """How long an action or a check waits for changes that have nothing to do with it."""
 
 
-class Job(NamedTuple):
+class ActionOrCheck(NamedTuple):
     """The action `trigger`, or without one a try of the check `command`, on behalf of some records."""
 
     trigger: Trigger | None
@@ -70,9 +70,11 @@ class JobScheduler:
 
     def __init__(self, workload: Workload) -> None:
         self._workload = workload
-        self._running: list[Job] = []
+        self._running: list[ActionOrCheck] = []
 
-    def start_due(self, now: float, turn: LocalTurn | None, sources: Container[str]) -> tuple[list[Job], float]:
+    def start_due(
+        self, now: float, turn: LocalTurn | None, sources: Container[str]
+    ) -> tuple[list[ActionOrCheck], float]:
         """Return the jobs to start now, which then count as running, and when another may become due.
 
         `sources` are the declarations to which others refer.
@@ -196,7 +198,7 @@ class JobScheduler:
             turn.skipped.add(record.name)
         return has_skipped
 
-    def _start(self, now: float, ready: list[Record], waiting: list[Record]) -> list[Job]:
+    def _start(self, now: float, ready: list[Record], waiting: list[Record]) -> list[ActionOrCheck]:
         """Start the next job of each ready record, within the limits on running jobs, and return the new jobs.
 
         `waiting` has all records that need a job, ready or not. An action runs once for all of them that have it due.
@@ -214,7 +216,7 @@ class JobScheduler:
             if record.actions:
                 trigger = record.actions[0]
                 sharing = [(each, each.attempts) for each in waiting if trigger in each.actions]
-                job = Job(trigger, command=(), timeout=0.0, records=sharing)
+                job = ActionOrCheck(trigger, command=(), timeout=0.0, records=sharing)
             else:
                 job = _check_job(now, [each for each in ready if not each.actions and each.check == record.check])
             served.update(map(id, job.current))
@@ -222,12 +224,12 @@ class JobScheduler:
             started.append(job)
         return started
 
-    def finish(self, now: float, job: Job, error: str) -> None:
+    def finish(self, now: float, job: ActionOrCheck, error: str) -> None:
         """Note the result of a job. `error` is empty after a success."""
         _forget_runs(job)
         self._end(now, job, error)
 
-    def _end(self, now: float, job: Job, error: str) -> None:
+    def _end(self, now: float, job: ActionOrCheck, error: str) -> None:
         """Take the records of a job to their next step, or note its error."""
         self._running = [each for each in self._running if each is not job]
         current = set(map(id, job.current))
@@ -241,7 +243,7 @@ class JobScheduler:
             elif job.trigger is not None and job.trigger in record.actions:
                 _finish_action(now, declared, record, job.trigger, error)
 
-    def postpone(self, now: float, job: Job) -> None:
+    def postpone(self, now: float, job: ActionOrCheck) -> None:
         """Try an action again shortly, because its controller is starting or stopping."""
         _forget_runs(job)
         self._running = [each for each in self._running if each is not job]
@@ -249,7 +251,7 @@ class JobScheduler:
             record.attempts.retry_at = now + CHECK_INTERVAL_SECONDS
 
 
-def _count_run(job: Job) -> bool:
+def _count_run(job: ActionOrCheck) -> bool:
     """Count a start of a job in its records, and return whether it may run.
 
     The count is in the journal, and a result clears it. So it only grows if covey ends while the job runs. The job is
@@ -262,7 +264,7 @@ def _count_run(job: Job) -> bool:
     return True
 
 
-def _forget_runs(job: Job) -> None:
+def _forget_runs(job: ActionOrCheck) -> None:
     """Clear the count of a job's unfinished runs, since this run has ended without ending covey."""
     for record, _ in job.records:
         record.unfinished_jobs = {text: count for text, count in record.unfinished_jobs.items() if text != job.text}
@@ -295,7 +297,7 @@ def _is_related(record: Record, is_in_turn: bool, unfinished: _Unfinished) -> bo
     return any((trigger.cls, to_key_text(trigger.cls, trigger.key)) in unfinished.resources for trigger in on_change)
 
 
-def _check_job(now: float, records: list[Record]) -> Job:
+def _check_job(now: float, records: list[Record]) -> ActionOrCheck:
     """Return one try of the check that these records share. The first try starts the timeout of each."""
     policy = records[0].check  # It is the same for all of them.
     assert policy is not None
@@ -304,7 +306,7 @@ def _check_job(now: float, records: list[Record]) -> Job:
     remaining = min(record.attempts.deadline for record in records) - now
     timeout = max(remaining, CHECK_INTERVAL_SECONDS)  # A try near or past the deadline still gets a chance.
     sharing = [(record, record.attempts) for record in records]
-    return Job(trigger=None, command=policy.check, timeout=timeout, records=sharing)
+    return ActionOrCheck(trigger=None, command=policy.check, timeout=timeout, records=sharing)
 
 
 def _finish_action(now: float, declared: DeclaredClass, record: Record, trigger: Trigger, error: str) -> None:

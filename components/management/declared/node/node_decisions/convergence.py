@@ -30,9 +30,9 @@ from covey.components.management.declared.node.state.states import (
     Verifying,
 )
 from covey.components.management.declared.node.state.workload import Workload
-from covey.components.management.declared.rollouts.state import Report
+from covey.components.management.declared.rollouts.state import TurnReport
 
-from .actions_and_checks import CHECK_INTERVAL_SECONDS, Job, JobScheduler
+from .actions_and_checks import CHECK_INTERVAL_SECONDS, ActionOrCheck, JobScheduler
 from .sources import Sources
 from .turn_outcome import LocalTurn, blame
 from .waits import find_unsettled_changes, update_waits
@@ -42,8 +42,8 @@ from .waits import find_unsettled_changes, update_waits
 class Step:
     """The jobs to start, a new outcome to report, and when to step again."""
 
-    jobs: list[Job] = field(default_factory=list)
-    report: Report | None = None
+    jobs: list[ActionOrCheck] = field(default_factory=list)
+    report: TurnReport | None = None
     next_at: float = math.inf
 
 

@@ -32,7 +32,7 @@ from covey.components.management.declared.node.state.states import (
     Undoing,
 )
 from covey.components.management.declared.node.state.workload import Workload
-from covey.components.management.declared.rollouts.state import Report
+from covey.components.management.declared.rollouts.state import TurnReport
 from covey.config.hints.suggestions import format_some
 
 UNKNOWN_GRACE_SECONDS = 8.0
@@ -79,7 +79,7 @@ class LocalTurn:
         """Until then a problem is put down to a backend's rate limit, and is not reported."""
         self._scheduled: set[str] = set()
         """The declarations that `_schedule_actions_and_checks` has dealt with, which it does once per turn."""
-        self._reported: Report | None = None
+        self._reported: TurnReport | None = None
 
     @property
     def is_guarded(self) -> bool:
@@ -253,7 +253,7 @@ class LocalTurn:
                 return Problem(record.name, f"the check {late}")
         return None
 
-    def conclude(self, now: float) -> Report | None:
+    def conclude(self, now: float) -> TurnReport | None:
         """Return the outcome of the turn, or None if there is none yet or the same one was returned before.
 
         A success or a final failure ends the turn. After any other failure, the node retries and may report again.
@@ -269,7 +269,7 @@ class LocalTurn:
         self._reported = outcome
         return outcome
 
-    def _find_outcome(self, now: float) -> Report | None:
+    def _find_outcome(self, now: float) -> TurnReport | None:
         """Return how the turn stands, or None if it is too early to say."""
         if self.failure:
             return self._failure_outcome(self.failure)
@@ -280,10 +280,10 @@ class LocalTurn:
                 return None
             if now < self._quiet_until:
                 return None
-            return Report(self.turn.id, *problem)
+            return TurnReport(self.turn.id, *problem)
         if unfinished := self._find_unfinished_step():
             # The timeout of a guarded turn is a failure, which `advance` finds.
-            return Report(self.turn.id, *unfinished) if not self.is_guarded and self._has_stalled(now) else None
+            return TurnReport(self.turn.id, *unfinished) if not self.is_guarded and self._has_stalled(now) else None
         if any(self._workload.record_of(name).is_unverified for name in self._assigned_names()):
             return None  # A discovery has yet to confirm some change.
         return self._success_outcome(now)
@@ -293,7 +293,7 @@ class LocalTurn:
         changed_at = (self._workload.entries[name].changed_at for name in self._assigned_names())
         return now >= max([self._started_at, *changed_at]) + self._timeout + self._waited
 
-    def _failure_outcome(self, failure: Problem) -> Report | None:
+    def _failure_outcome(self, failure: Problem) -> TurnReport | None:
         """Describe a failed turn, or return None until each undo and its actions have finished or failed themselves.
 
         The message begins with the culprit. It adds the other resources that are not as they were: a new one that
@@ -311,9 +311,9 @@ class LocalTurn:
         others = [record for record in records if record.name != failure.name]
         not_undone = [record for record in others if record.is_new or record.error or record.unknown_attributes]
         parts += [f"{record.name}: {record.describe_failure()}" for record in not_undone[:MAX_FURTHER_FAILURES]]
-        return Report(self.turn.id, failure.name, "; ".join(parts), is_final=True)
+        return TurnReport(self.turn.id, failure.name, "; ".join(parts), is_final=True)
 
-    def _success_outcome(self, now: float) -> Report | None:
+    def _success_outcome(self, now: float) -> TurnReport | None:
         """Describe a turn whose due steps have all passed, or return None and go on to its postponed removals.
 
         The removals cannot be undone, so they begin only if this node has really tested all other declarations of the
@@ -332,9 +332,9 @@ class LocalTurn:
         for name in self._assigned_names():
             warnings += turn_warnings(name, workload.entries[name], workload.record_of(name))
         absent = tuple(sorted(unchecked | postponed))
-        return Report(self.turn.id, message=format_some(warnings, MAX_WARNINGS), absent=absent)
+        return TurnReport(self.turn.id, message=format_some(warnings, MAX_WARNINGS), absent=absent)
 
-    def _mark_passed(self, outcome: Report) -> None:
+    def _mark_passed(self, outcome: TurnReport) -> None:
         """Note which changes need no undo once the rollout has stored the outcome of this successful turn.
 
         A change that no node has checked may still be taken back, so it keeps its undo. The rollout lists such changes

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 from covey.components.management.failover.lines import MAX_LINE_BYTES, PeerHung, encode_line, read_timely_lines
-from covey.components.management.failover.model.messages import Command, Order, Plan, Report, Status
+from covey.components.management.failover.model.messages import Command, GuardReport, Order, Plan, Status
 from covey.components.records.failover import VERSION
 from covey.components.records.guard_files import GUARD_DIRECTORY, GUARD_SOCKET
 from covey.components.system.guard_process import read_guard_pid
@@ -40,7 +40,7 @@ class GuardLink:
     """Keeps the guard supplied with the latest orders. `changed` is called when its report changes."""
 
     def __init__(self, state_dir: str, watchdog: str | None, changed: Callable[[], None]) -> None:
-        self.report: Report | None = None
+        self.report: GuardReport | None = None
         self.problem = ""
         self.late = False
         self.seen_running: set[str] = set()
@@ -105,7 +105,7 @@ class GuardLink:
         is_terminating = False
         try:
             async for line in read_timely_lines(reader, lambda missed: self._set_late(missed >= LATE_HEARTBEATS)):
-                report = msgspec.json.decode(line, type=Report)
+                report = msgspec.json.decode(line, type=GuardReport)
                 self._set_late(False)
                 self.seen_running |= {name for name, (_, each) in report.services.items() if each.phase == "running"}
                 is_outdated = bool(pid) and report.version < VERSION
@@ -132,7 +132,7 @@ class GuardLink:
             self.late = late
             self._changed()
 
-    def _is_safe_to_kill(self, report: Report) -> bool:
+    def _is_safe_to_kill(self, report: GuardReport) -> bool:
         """Whether the guard can be killed without interrupting an action or setting off a watchdog."""
         phases = {status.phase for _, status in report.services.values()}
         harmless = {"stopped"} if self._watchdog else {"stopped", "blocked", "found", "running"}

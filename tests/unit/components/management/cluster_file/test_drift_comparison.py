@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 from covey.components.management.cluster_file.drift.comparison import (
-    Report,
+    DriftReport,
     compare_reports,
     compare_runtimes,
     compare_servers,
 )
 from msgspec.structs import replace
 
-USUAL = Report("1.0", 1.0, {"notes": "2.0"}, frozenset({b"a"}))
+USUAL = DriftReport("1.0", 1.0, {"notes": "2.0"}, frozenset({b"a"}))
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,13 @@ from covey.components.management.declared.node.class_decisions.comparison import
 from covey.components.management.declared.node.class_decisions.reports import differences
 from covey.components.management.declared.node.class_decisions.undo import note_undo, note_undo_error, undo_request
 from covey.components.management.declared.node.execution.journal import decode_records, encode_records
-from covey.components.management.declared.node.node_decisions.actions_and_checks import Job
+from covey.components.management.declared.node.node_decisions.actions_and_checks import ActionOrCheck
 from covey.components.management.declared.node.node_decisions.convergence import Convergence
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import Observation
 from covey.components.management.declared.node.state.lifecycle import Created
 from covey.components.management.declared.node.state.states import Restore, Settled, Undefine
-from covey.components.management.declared.rollouts.state import Report
+from covey.components.management.declared.rollouts.state import TurnReport
 from covey.components.records.failover import State
 from covey.components.resources.rpc.failover_rules import ManagedResource
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
@@ -59,7 +59,7 @@ class Host:
     faults: set[str] = field(default_factory=set)
     managed: list[ManagedResource] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
-    outcomes: list[Report] = field(default_factory=list)
+    outcomes: list[TurnReport] = field(default_factory=list)
     assignment: Assignment = field(default_factory=lambda: Assignment({}))
     live: str = "old"
     disk: bytes = encode_records({})
@@ -161,7 +161,7 @@ class Host:
                 self.node.jobs.finish(self.now, job, self.perform(job))
             self.may_crash()
 
-    def perform(self, job: Job) -> str:
+    def perform(self, job: ActionOrCheck) -> str:
         self.log.append(word := job.trigger.action if job.trigger else "check")
         if f"hang {word}" in self.faults:
             raise TimeoutError
@@ -198,7 +198,7 @@ def test_a_fresh_host_gets_the_file_then_the_unit_then_the_action_and_two_checks
     assert host.log == ["define site", "define web", "Reload", "check", "check"]
     host.assign(site("new"))
     host.run(1)
-    assert (host.outcomes, host.items()) == ([Report("t1")], {})
+    assert (host.outcomes, host.items()) == ([TurnReport("t1")], {})
     assert {
         (each.state, isinstance(each.origin, Created)) for records in host.records.values() for each in records.values()
     } == {(Settled(), True)}
@@ -210,7 +210,7 @@ def test_no_crash_loses_the_action(rollout: RolloutPolicy | None) -> None:
         host = serving(crashes=crashes)
         host.assign(site("new", rollout=rollout), "t1")
         host.run(8)
-        assert (host.live, host.outcomes[-1], host.items()) == ("new", Report("t1"), {}), crashes
+        assert (host.live, host.outcomes[-1], host.items()) == ("new", TurnReport("t1"), {}), crashes
 
 
 @pytest.mark.slow
@@ -243,7 +243,7 @@ def test_an_action_that_ends_covey_is_given_up_and_a_correction_still_applies(
 ) -> None:
     host, crashes = serving(), []
 
-    def end_covey(job: Job) -> str:
+    def end_covey(job: ActionOrCheck) -> str:
         crashes.append(job.text)
         raise Crash
 
@@ -284,7 +284,7 @@ def test_a_turn_without_a_policy_fails_only_when_it_stops_making_progress() -> N
     host.run(50)
     assert not host.outcomes
     host.run(15)
-    assert host.outcomes == [Report("t1", "web", "the change did not finish within 60 s")]
+    assert host.outcomes == [TurnReport("t1", "web", "the change did not finish within 60 s")]
 
 
 def test_an_action_that_fails_again_during_the_return_is_quoted_once() -> None:
@@ -315,7 +315,7 @@ def test_a_resource_that_could_not_be_defined_is_not_said_to_stay() -> None:
     host.assign(site("new"), "t1")
     host.run(5)
     assert host.log == ["define site"]
-    assert host.outcomes == [Report("t1", "site", "define failed: the disk is full", True)]
+    assert host.outcomes == [TurnReport("t1", "site", "define failed: the disk is full", True)]
 
 
 def test_a_new_resource_stays_and_its_retry_runs_the_action_again() -> None:
@@ -354,7 +354,7 @@ def test_a_standby_gets_the_values_and_proves_nothing() -> None:
     host = serving(managed=[ManagedResource("shop", "web", "Start", "Stop", State("n2", active=True))])
     host.assign(site("broken"), "t1")
     host.run(5)
-    assert (host.log, host.outcomes) == (["set site"], [Report("t1", absent=("site",))])
+    assert (host.log, host.outcomes) == (["set site"], [TurnReport("t1", absent=("site",))])
 
 
 def test_a_correction_waits_for_the_end_of_a_pause_instead_of_being_given_up() -> None:
@@ -413,7 +413,7 @@ def test_a_change_whose_action_fails_is_undone_without_a_rollout_key() -> None:
     assert [(each.failed, each.is_final) for each in host.outcomes] == [("site", True)]
     host.assign(declare("File", "site", "new"), "t2")
     host.run(4)
-    assert (host.outcomes[-1], host.items()) == (Report("t2"), {})
+    assert (host.outcomes[-1], host.items()) == (TurnReport("t2"), {})
 
 
 def test_many_changes_share_one_action_and_a_few_writes() -> None:
@@ -421,7 +421,7 @@ def test_many_changes_share_one_action_and_a_few_writes() -> None:
     files = [declare("File", f"f{index}", on_change=(RELOAD,), rollout=POLICY) for index in range(100)]
     host.assign({name: each for file in files for name, each in file.items()}, "t1")
     host.run(4)
-    assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [Report("t1")])
+    assert (host.log[100:], host.outcomes) == (["Reload", "check", "check"], [TurnReport("t1")])
     assert host.writes <= 8  # Three of them count the runs of the action and the check.
 
 

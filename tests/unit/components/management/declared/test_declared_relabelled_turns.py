@@ -1,7 +1,7 @@
 """The turn of a node whose labels change while it is taking it."""
 
 from covey.components.management.declared.model.declaration import Declaration
-from covey.components.management.declared.rollouts.state import Node, Progress, Report, Rollout
+from covey.components.management.declared.rollouts.state import Node, Progress, Rollout, TurnReport
 from covey.components.management.declared.rollouts.succession import successor
 from covey.components.management.declared.rollouts.turns import advance
 from covey.config.labels import NO_NODE
@@ -24,18 +24,18 @@ def test_a_turn_does_not_prove_what_later_labels_select():
     rollout = start_with(PLAIN_NODE)
     assignment = rollout.assignment(WEB_NODE)
     assert (list(assignment.declarations), list(assignment.lacking)) == (["motd"], ["site"])
-    rollout.set_progress(advance(rollout, [WEB_NODE, OFFLINE_NODE], [Report(assignment.turn.id)]))
+    rollout.set_progress(advance(rollout, [WEB_NODE, OFFLINE_NODE], [TurnReport(assignment.turn.id)]))
     assert rollout.unproved == {"site"}
     assert rollout.assignment(WEB_NODE).turn.names == {"site"}
 
 
 def test_a_failing_node_that_stops_matching_drops_the_change_and_repeats_its_actions_if_it_matches_again():
     rollout = start_with(WEB_NODE)
-    report = Report(rollout.assignment(WEB_NODE).turn.id, failed="site")
+    report = TurnReport(rollout.assignment(WEB_NODE).turn.id, failed="site")
     rollout.set_progress(advance(rollout, [PLAIN_NODE, OFFLINE_NODE], [report]))
     assert list(rollout.assignment(PLAIN_NODE).declarations) == ["motd"]
     assert "site" in rollout.unproved
-    report = Report(rollout.assignment(PLAIN_NODE).turn.id)
+    report = TurnReport(rollout.assignment(PLAIN_NODE).turn.id)
     rollout.set_progress(advance(rollout, [WEB_NODE, OFFLINE_NODE], [report]))
     assert rollout.assignment(WEB_NODE).turn.repeated == {"site"}
 
@@ -50,5 +50,5 @@ def test_an_unrelated_apply_does_not_move_a_trial_from_a_relabelled_node_to_a_se
     assert rollout.assignment(second).turn is None
     turn = rollout.assignment(relabelled).turn
     assert turn.names == {"site"}
-    rollout.set_progress(advance(rollout, [relabelled, second], [Report(turn.id)]))
+    rollout.set_progress(advance(rollout, [relabelled, second], [TurnReport(turn.id)]))
     assert rollout.assignment(relabelled).turn.names == {"db"}

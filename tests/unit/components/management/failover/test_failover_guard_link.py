@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from covey.components.management.failover import lines
 from covey.components.management.failover.component.running import guard_link
-from covey.components.management.failover.model.messages import Report, Status
+from covey.components.management.failover.model.messages import GuardReport, Status
 from covey.components.records.failover import VERSION
 from covey.components.records.guard_files import GUARD_DIRECTORY
 
@@ -63,7 +63,7 @@ async def test_an_outdated_guard_is_killed_only_without_an_action_or_an_armed_wa
     monkeypatch.setattr(guard_link.os, "kill", lambda _, number: sent.append(number))
     reader = asyncio.StreamReader()
     for phase in phases:
-        reader.feed_data(lines.encode_line(Report({"web": (0, Status(phase))}, version)))
+        reader.feed_data(lines.encode_line(GuardReport({"web": (0, Status(phase))}, version)))
     reader.feed_eof()
     await guard_link.GuardLink(".", watchdog, lambda: None)._listen(reader, pid=4242)
     assert sent == signals
