@@ -155,7 +155,7 @@ def test_connecting_loads_no_code_of_a_server() -> None:
     code = "import covey, sys; covey.connect, covey.connect_sync; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     components = {name.split(".")[2] for name in loaded if name.startswith("covey.components.")}
-    assert components == {"client", "interfaces", "records"}
+    assert components == {"client", "interfaces", "policy", "records", "system"}
     assert not [name for name in loaded if name.startswith("covey.bus.server")]
 
 
