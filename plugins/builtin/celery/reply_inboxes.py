@@ -33,7 +33,11 @@ class ReplyInboxes:
         if not self.find(queue):
             inbox = Inbox(bus, queue, wake=lambda: None, on_overdue=lambda: None)
             binding = Binding(to_reply_exchange(queue), "direct", queue, queue)
-            inbox.listen(binding, names.to_pattern(binding.exchange, queue), accepts=accepts)
+            try:
+                inbox.listen(binding, names.to_pattern(binding.exchange, queue), accepts=accepts)
+            except covey.CoveyError:
+                inbox.stop()
+                raise
             self._inboxes[os.getpid(), queue] = inbox
 
 

@@ -62,7 +62,10 @@ def follow(request: Request, delivery: Delivery, pool: str, give_back_if_overdue
             state.task_ready(request)
             raise _make_silent_exit(pool)
         on_accepted(*arguments)
-        delivery.report("running")  # After an early acknowledgement, this costs nothing.
+        if request.task.acks_late:
+            delivery.report("running")
+        else:  # Celery leaves the acknowledgement to its event loop, which the pool solo blocks until the task ends.
+            delivery.acknowledge()
 
     def fail(info: ExceptionInfo, *arguments: Any, **options: Any) -> Any:
         error = getattr(info.exception, "exc", info.exception)

@@ -152,7 +152,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if not passive and (options.get("auto_delete") or options.get("exclusive") or _is_for_monitoring(queue)):
             self._transport.temporary_queues.add(queue)
             if is_reply_queue(queue):
-                reply_inboxes.open(self._bus, self._names, queue)
+                # Under gevent, a task declares this queue before its next step. After a connection error here,
+                # Celery would send that step on the closed channel, and fail the task.
+                wait_in_task(partial(reply_inboxes.open, self._bus, self._names, queue))
         if queue in self._transport.temporary_queues or queue.endswith(".pidbox"):
             return queue_declare_ok_t(queue, 0, 0)
         arguments = dict(options.get("arguments") or {})
