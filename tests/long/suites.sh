@@ -86,6 +86,12 @@ suite_celery() {
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short tests/cluster/test_celery_faults.py tests/cluster/test_celery_overfill.py
 }
 
+## One Celery application on Redis and on covey, with each serializer and pool, kills and outages (redis-server; WORKERS=, OPTIONS=; minutes)
+suite_celery-parity() {
+    python -m pip install --quiet --disable-pip-version-check msgpack
+    pytest -v --tb=short -n "${WORKERS:-4}" tests/cluster/test_celery_parity.py "${options[@]}"
+}
+
 ## Stopped upgrades from each release; upgrades under load from the previous one, and its manual's examples (the git history; WORKERS=, OPTIONS=)
 suite_upgrade() {
     install_releases $RELEASES
