@@ -12,8 +12,8 @@ from typing import Any
 
 import lz4.block
 import msgspec
+from covey.bus.routine import BUILT_IN
 from covey.config.secrets.known_secrets import scrub, scrub_data
-from covey.config.utilities.routine import BUILT_IN
 from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
@@ -48,6 +48,7 @@ _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs a
 _OWN_TOPICS = tuple(f"{name}." for name in (*BUILT_IN, "controller"))
 _VERSION = bytes([PROTOCOL])
 _START_WITHOUT_HEADERS = _VERSION + b"\xdc\x00\x16"  # The msgpack marker of an array of 22 fields.
+_START_WITH_HEADERS = _VERSION + b"\xdc\x00\x17"
 encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 """Like `encode_item`, but without the size check and with msgspec's exceptions."""
 
@@ -65,9 +66,14 @@ def encode_envelope(envelope: Envelope) -> bytes:
         fields = encode(envelope)
     except UnicodeEncodeError, OverflowError:
         fields = _encode_or_explain(envelope)  # This raises the error as a CoveyError.
-    # Clients and brokers recognise the message `sync` by its exact bytes, which lack the last field, `headers`.
-    # So omit that field if it is empty: drop its one byte, and replace the array's 3-byte length marker.
-    frame = _VERSION + fields if envelope.headers else _START_WITHOUT_HEADERS + fields[3:-1]
+    # Clients and brokers recognise the message `sync` by its exact bytes, which lack the last two fields.
+    # So omit those if they are empty: drop one byte for each, and replace the array's 3-byte length marker.
+    if envelope.reading_role:
+        frame = _VERSION + fields
+    elif envelope.headers:
+        frame = _START_WITH_HEADERS + fields[3:-1]
+    else:
+        frame = _START_WITHOUT_HEADERS + fields[3:-2]
     if len(frame) > MAX_ENVELOPE_BYTES:
         raise TooLarge(
             f"'{envelope.topic[:40]}' to '{envelope.destination[:40]}': an envelope of {len(frame)} bytes, "
@@ -251,6 +257,7 @@ def split_message(envelope: Envelope, body: Any, sizes: Sequence[int] = ()) -> I
                 abouts=abouts,
                 which=which,
                 headers=envelope.headers[start:end] if len(envelope.headers) > 1 else envelope.headers,
+                reading_role=envelope.reading_role,
             ),
             join_items(items[start:end]),
         )

@@ -32,9 +32,6 @@ MAX_CONCURRENT_REQUESTS = 1000
 FIRST_RECEIPT_ID = 1 << 52
 """Ids from here on are chosen by brokers, to learn when a worker has finished a one-way request."""
 
-ROUTINE_MARK = "routine"
-"""In a response's `request_ids`, it says that the method is declared as routine."""
-
 MAX_CLIENTS = 4000
 """Maximum clients per node. Each needs a file descriptor."""
 
@@ -93,8 +90,11 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `destination` is `service`, `service@node` or `service@host:port[#key]`; the sender's broker replaces a node name or
     `any` by a number. A response goes to the request's `source`. `topic` is `service.verb`. `budget` is the remaining
     timeout in seconds, so clocks are never compared. `cluster` is the expected cluster id, if any. `request_ids` is
-    empty or has one per item; in a response it has only `ROUTINE_MARK`. The receiving broker sets `key` to the sending
-    node's authenticated public key, in hex.
+    empty or has one per item; in a response it has the methods' traffic classes. The receiving broker sets `key` to the
+    sending node's authenticated public key, in hex.
+
+    `reading_role` marks the request of a read-only connection. It is the caller's role if the provider has declared the
+    method as `read_only`. A provider that does not know the field thus gives the caller no more than `role`.
 
     Events: `sequence` is the number of the first item, counted from 1 per source, topic and `run` (0: unnumbered).
     `run` is when the numbering began, and `at` when the event was first published (0: now), both in
@@ -130,6 +130,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     earlier: int = 0
     at: int = 0
     headers: tuple[dict[str, str], ...] = ()
+    reading_role: int = Role.LOOK
 
     @property
     def is_one_way(self) -> bool:
@@ -232,6 +233,7 @@ class Hello(msgspec.Struct, frozen=True):
     waiting requests the client still takes if no other worker can. `uncompressed` declines compressed bodies.
     `cluster` binds the client to the cluster with that id. Without it, `first_cluster` binds it to the first one that
     the node is in from now on. `label` is a name for display, which need not be unique.
+    `traffic_classes` has, by service and method, those that are not plain.
     """
 
     name: str = ""
@@ -250,6 +252,7 @@ class Hello(msgspec.Struct, frozen=True):
     cluster: str | msgspec.UnsetType = msgspec.UNSET
     label: str | msgspec.UnsetType = msgspec.UNSET
     first_cluster: bool | msgspec.UnsetType = msgspec.UNSET
+    traffic_classes: dict[str, dict[str, str]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class HelloWithSecrets(Hello, frozen=True):

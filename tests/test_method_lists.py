@@ -1,30 +1,40 @@
-"""Lists that name the methods of other modules or higher layers match the handlers. `make check` runs this."""
+"""A method's facts are in its `@verb`. The remaining lists of names match the handlers. `make check` runs this."""
 
+import ast
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable, Iterator
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import covey
 import pytest
-from covey.bus import messages
+from covey.bus import messages, previous_release, routine
 from covey.bus.machine import Message
 from covey.bus.rpc.component_context import ComponentMethods
-from covey.bus.server.read_methods import READ_METHODS, changes_nothing
 from covey.bus.transport import priorities
 from covey.components.daemon.hosting import middleware
 from covey.components.dcm.network.topology import CORE_SERVICES
 from covey.components.dcm.settings import JOIN_TOPICS
-from covey.components.registry.permissions import APPLICATION_METHODS
-from covey.components.sections.section import Section
-from covey.config.utilities import routine
 from covey.controllers.builtin import network
 from support.handlers import handler_classes, modules_in
 
-UNDECLARED_LONG_POLLS = {"bus.tap_next", "controller.reports", "dcm.function_wait", "dcm.life"}
-"""They only wait, but lack `long_poll=True`, so the limits of long polls do not apply to them."""
+ROOT = Path(__file__).resolve().parent.parent
 
 EVENT_TOPICS = {messages.COUNTERS_TOPIC, messages.TAP_TOPIC, messages.TAPPED_TOPIC}
+
+LISTS = {
+    # A sender orders its messages before any provider has seen them.
+    "urgent": [each for each in (*priorities._URGENT_PREFIXES, *priorities._LOG_TOPICS) if not each.endswith(".")],
+    # The broker refuses unauthenticated callers before they reach a service, and while none runs.
+    "join port": JOIN_TOPICS,
+    # A component's middleware decides on its own calls before they are sent.
+    "component supervision": middleware._COMPONENT_SUPERVISION,
+    # Events, a built-in ping and labels have no `@verb`.
+    "routine topics": routine.ROUTINE_TOPICS,
+}
+"""All lists of method names, each with the reason why a declaration cannot replace it."""
 
 
 @cache
@@ -61,29 +71,7 @@ def exists(topic: str) -> bool:
         case [service, "message", label]:
             classes = find_subclasses(Message, f"components.{service}")
             return label in {cls.__struct_config__.tag.lower() for cls in classes}
-        case ["dcm", "section", name, method]:
-            sections = {getattr(cls, "name", None) for cls in find_subclasses(Section, "components")}
-            return name in sections and method in find_handlers("section")
     return False
-
-
-def to_topics(methods_by_service: Mapping[str, Iterable[str]]) -> list[str]:
-    return [f"{service}.{method}" for service, methods in methods_by_service.items() for method in methods]
-
-
-LISTS = {
-    "always routine": to_topics(routine._ALWAYS_ROUTINE_METHODS),
-    "routine reads": to_topics(routine._READ_METHODS),
-    "reads": to_topics(READ_METHODS),
-    "jobs": to_topics(routine._JOB_METHODS),
-    "long polls": routine._LONG_POLLS,
-    "urgent": [prefix for prefix in priorities._URGENT_PREFIXES if not prefix.endswith(".")],
-    "replication": priorities._LOG_TOPICS,
-    "controller work": to_topics({"controller": middleware._CONTROLLER_WORK}),
-    "component supervision": middleware._COMPONENT_SUPERVISION,
-    "join port": JOIN_TOPICS,
-    "applications": to_topics({"registry": APPLICATION_METHODS}),
-}
 
 
 @pytest.mark.parametrize("name", LISTS)
@@ -91,54 +79,47 @@ def test_a_list_has_no_stale_name(name: str) -> None:
     assert not [topic for topic in LISTS[name] if not exists(topic)]
 
 
-@pytest.mark.parametrize("topic", ["dcm.nothing", "groups.message.nothing", "dcm.section.nothing.dump"])
+@pytest.mark.parametrize("topic", ["dcm.nothing", "groups.message.nothing"])
 def test_a_stale_name_is_detected(topic: str) -> None:
     assert not exists(topic)
 
 
-def test_the_routine_long_polls_are_those_that_the_handlers_declare() -> None:
-    services = list_services()
-    handlers = {f"{service}.{name}": each for service in services for name, each in find_handlers(service).items()}
-    declared = {topic for topic, handler in handlers.items() if handler.__covey_long_poll__}
-    assert set(filter(routine.is_long_poll, handlers)) == declared | UNDECLARED_LONG_POLLS
-    assert all(routine.is_routine_traffic(topic, "client-1@1#1") for topic in declared)
+def test_a_method_that_the_previous_release_gives_a_role_is_still_read_only() -> None:
+    """Its brokers do not mark their requests, so such a method must never begin to change something."""
+    for service, methods in previous_release._READ_METHODS.items():
+        assert [name for name in methods if not find_handlers(service)[name].__covey_read_only__] == []
 
 
-CHANGING_METHODS = {
-    "bus": "cancel cut drop_retained heal tap_play",
-    "controller": "read",
-    "covey-queue": """
-        disown exchange forget pause publish publish_all put put_all remove retry subscribe unsubscribe wait_ready
-    """,
-    "dcm": """
-        address_define address_modify address_undefine called cluster_apply cluster_define cluster_modify
-        cluster_offline cluster_online cluster_resume cluster_rollback cluster_undefine component_wake definition_gone
-        enrol join_message moved_away network_define network_measure network_modify network_priority network_undefine
-        node_define node_forget node_modify node_move node_offline node_online node_prepare node_readmit node_replace
-        node_send node_tokens_cancel node_undefine plugin_block plugin_log_level plugin_restart plugin_unblock
-        registry_define_server registry_offline registry_online registry_quota registry_undefine_server reload
-        restart_begin restart_check subnet_define subnet_modify subnet_undefine verdict whereabouts
-    """,
-    "failover": "clear fence move pause pause_for_restart promote restart resume standby start stop undefine unstandby",
-    "groups": "await_vote broadcast expel join leave propose set_state vote",
-    "registry": """
-        accept_rollback add_job define_server delete enqueue hand_over lease_grant lease_renew lease_revoke put
-        server_offline server_online txn undefine_server
-    """,
-    "resources": """
-        action_cancel condition_clear condition_define condition_silence condition_undefine condition_unsilence
-        content_stage define keep purge refresh response_test response_undefine rollout_retry run set undefine
-    """,
+OPTIONAL_FEATURE = re.compile(r"(?:\b|_)(failover|covey.queue|backups|celery)(?:\b|_)", re.IGNORECASE)
+
+MAY_NAME_FEATURES = {
+    "bus/previous_release.py": None,  # All of it is what 0.10.0 needs.
+    "config/capabilities.py": {"covey-queue.offers"},  # 0.10.0 expects its peers to announce this.
+    "bus/routine.py": {"backups", "covey-queue", "failover"},  # These are clients, whose names begin trace ids.
 }
-"""The methods for users that can change something, run something, or serve only such a method or another node."""
 
 
-def test_each_method_for_users_is_listed_as_either_reading_or_changing() -> None:
-    for service in list_services():
-        methods = {name for name, each in find_handlers(service).items() if each.__covey_role__ < covey.Role.COMPONENT}
-        reading = {name for name in methods if changes_nothing(service, f"{service}.{name}")}
-        assert reading == set(READ_METHODS.get(service, ()))
-        assert methods - reading == set(CHANGING_METHODS.get(service, "").split())
+def find_optional_features(source: str) -> Iterator[str]:
+    """Yield the identifiers and strings that name an optional feature. Text for people, which has spaces, may."""
+    for node in ast.walk(ast.parse(source)):
+        for _, value in ast.iter_fields(node):
+            if isinstance(value, str) and " " not in value and OPTIONAL_FEATURE.search(value):
+                yield value
+
+
+@pytest.mark.parametrize("source", ['X = ("failover.ls",)', "from covey.components.failover import x", "is_celery = 1"])
+def test_an_optional_feature_is_detected(source: str) -> None:
+    assert list(find_optional_features(source))
+
+
+def test_the_bus_and_layer_0_name_no_optional_feature() -> None:
+    found = {}
+    for path in (*ROOT.glob("bus/**/*.py"), *ROOT.glob("config/**/*.py")):
+        source = path.read_text()
+        if OPTIONAL_FEATURE.search(source) and (names := set(find_optional_features(source))):
+            found[str(path.relative_to(ROOT))] = names
+    assert found.keys() == MAY_NAME_FEATURES.keys()
+    assert {path: names for path, names in found.items() if MAY_NAME_FEATURES[path] not in (None, names)} == {}
 
 
 def test_middleware_spares_each_method_that_every_component_calls() -> None:

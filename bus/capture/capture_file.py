@@ -17,7 +17,7 @@ from typing import Annotated, Any, BinaryIO, NamedTuple
 
 import msgspec
 from covey.bus import codec
-from covey.bus.messages import ROUTINE_MARK, Envelope, Kind, NodeInfo
+from covey.bus.messages import Envelope, Kind, NodeInfo
 from covey.errors import InvalidFile, Malformed
 
 from . import pcapng
@@ -40,7 +40,7 @@ MAX_TIME = 253_370_764_800
 
 _LENGTH_BYTES = 2
 _UNDELIVERED = "undelivered: "  # It begins the comment of an event that reached nobody.
-_RETAINED = "retained"  # In `request_ids`, it marks a captured copy of a retained event.
+_RETAINED = "retained"  # In `request_ids`, it marks a copy of a retained event. Others have their traffic class.
 
 
 class _Field(msgspec.Struct):
@@ -174,9 +174,7 @@ class Segments:
         """Write a record as one packet: the length of the envelope, an envelope for this item alone, and the body."""
         if record.node not in self._interfaces:  # The node was unreachable when the segment began.
             self._add_interface(record.node)
-        mark = ROUTINE_MARK if record.declared_routine else ""
-        if record.retained:
-            mark = _RETAINED
+        mark = _RETAINED if record.retained else record.traffic_class
         envelope_frame = codec.encode_envelope(
             Envelope(
                 Kind[record.kind.upper()],
@@ -188,7 +186,7 @@ class Segments:
                 compressed=record.compressed,
                 welcome=is_metadata,  # In a recording, the flag of retained events marks metadata.
                 causes=(record.cause,) if record.cause else (),
-                request_ids=(mark,) if mark else (),
+                request_ids=(mark,),
                 headers=(record.headers,) if record.headers else (),
             )
         )
@@ -265,9 +263,10 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
     message = CapturedMessage(
         packet.at, node, packet.direction, envelope, envelope.source, body, packet.size - body_start
     )
-    if envelope.request_ids == (ROUTINE_MARK,):  # In a recording, requests have the mark too.
-        message.routine_topics = {envelope.topic}
-    message.is_retained = envelope.request_ids == (_RETAINED,)
+    mark = envelope.request_ids[0] if envelope.request_ids else ""  # Up to 0.10.0, most packets have none.
+    message.is_retained = mark == _RETAINED
+    if not message.is_retained:
+        message.traffic_classes = {envelope.topic: mark}
     if packet.comment.startswith(_UNDELIVERED):
         message.undelivered = packet.comment.removeprefix(_UNDELIVERED)
     return RecordedMessage(message, packet.lost, envelope.welcome)

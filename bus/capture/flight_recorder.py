@@ -10,24 +10,25 @@ three stores, which a replay merges by time:
 A response has the topic and the trace id of its request, so both go to the same store. Messages are stored without
 copying, and only the bodies of routine errors are decoded.
 
-`config/utilities/routine.py` defines routine traffic and its faults.
+`bus/routine.py` defines routine traffic and its faults.
 """
 
 import heapq
 import time
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Iterator, Mapping
 from itertools import cycle
 from typing import Any
 
 from covey.bus.codec import MAX_BATCH_ITEMS, is_valid_envelope
 from covey.bus.messages import RESPONSE_KINDS, Envelope
+from covey.bus.routine import PLAIN, ROUTINE_CAUSES, is_routine_traffic
 from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
-from covey.config.utilities.routine import is_routine_traffic, routine_causes
 
 from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
 from .record import CapturedMessage, Record, RecordedPeriods
 from .routine_faults import FAULT_BYTES, Call, RoutineFaults
+from .traffic_classes import TrafficClasses
 
 CAPACITY_BYTES = 8 * 1024 * 1024
 """Capacity of all three stores before compression, including overhead."""
@@ -58,14 +59,14 @@ class Replay:
     """
 
     def __init__(
-        self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call], declared: Container[str]
+        self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call], classes: Mapping[str, str]
     ) -> None:
         self._entries = heapq.merge(*map(_read_blocks, stores), key=lambda entry: entry.at)
         self._count = sum(block.count for blocks in stores for block in blocks)
         self._node = node
         self._routine_since = routine_since
         self._failed_calls = failed
-        self._declared = declared
+        self._classes = classes
         self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
@@ -78,7 +79,7 @@ class Replay:
         self._count -= 1
         entry = next(self._entries)
         message = entry.decode(self._node, self._clock_offset)
-        message.routine_topics = self._declared
+        message.traffic_classes = self._classes
         if entry.at > self._routine_since:
             return message
         # Among the users' messages are routine requests that shared a batch, or came before their method's first reply.
@@ -92,14 +93,14 @@ class Replay:
 
 
 class Recorder:
-    """Keep the newest messages of each store. `declared` has the topics that providers have declared as routine."""
+    """Keep the newest messages of each store."""
 
-    def __init__(self, declared: Container[str] = ()) -> None:
-        self._declared = declared
+    def __init__(self, traffic_classes: TrafficClasses | None = None) -> None:
+        self._classes = (traffic_classes or TrafficClasses()).by_topic
         self._routine_responses: Counter[str] = Counter()
         self._users = MessageRing()
         self._routine = MessageRing()
-        self._faults = RoutineFaults()
+        self._faults = RoutineFaults(self._classes)
         self._unsorted: list[tuple[Envelope, Entry, int]] = []
         self._started_at = time.monotonic()
 
@@ -135,7 +136,7 @@ class Recorder:
         else:  # A missing trace id would begin with the caller's address.
             caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
             cause = causes[0] if causes else caller
-            is_routine = cause.startswith(routine_causes(envelope.topic)) or envelope.topic in self._declared
+            is_routine = cause.startswith(ROUTINE_CAUSES[self._classes.get(envelope.topic, PLAIN)])
         ring = self._users
         if is_routine:
             ring = self._routine
@@ -155,7 +156,7 @@ class Recorder:
             return False
         caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
         items = zip(_list_item_topics(envelope), cycle(envelope.causes or ("",)))
-        return all(is_routine_traffic(topic, cause or caller, self._declared) for topic, cause in items)
+        return all(is_routine_traffic(self._classes.get(topic, PLAIN), cause or caller) for topic, cause in items)
 
     def _add_to_counts(self, envelope: Envelope) -> None:
         counts = self._routine_responses
@@ -207,7 +208,7 @@ class Recorder:
         # Later faults are still among the routine traffic.
         if faults := [entry for entry in self._faults.entries() if since < entry.at <= routine_since]:
             stores.append([Block.of(faults)])
-        return Replay(stores, node, routine_since, self._faults.calls(), self._declared)
+        return Replay(stores, node, routine_since, self._faults.calls(), self._classes)
 
 
 def _list_item_topics(envelope: Envelope) -> list[str]:

@@ -1,18 +1,20 @@
 """Captured messages and their items, as used by taps and recordings. Batches are split lazily, at most once."""
 
 import copy
-from collections.abc import Container
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
 from covey.bus import codec
 from covey.bus.headers import check_received_headers, decoded_size
 from covey.bus.messages import Envelope, Kind, NodeInfo
+from covey.bus.previous_release import traffic_class_of
+from covey.bus.routine import PLAIN, ROUTINE, is_fault, is_routine_traffic
 from covey.bus.streams import is_stream
 from covey.bus.transport.priorities import without_user_label
-from covey.config.utilities.routine import is_fault, is_routine_traffic
 from covey.errors import Malformed, TooLarge
 
 Key = tuple[Kind, str, str, str, str]
@@ -28,7 +30,7 @@ class Record(msgspec.Struct, frozen=True):
     (0: none). `lost` counts the matching items dropped just before this one.
     `undelivered` says why an event reached nobody. `error` has an error's code, and for an admin its message and hint.
     `headers` are as confidential as the body, and are empty for a reader who does not get bodies.
-    `declared_routine` tells that the provider has declared the method as routine.
+    `declared_class` is the topic's traffic class. 0.10.0 leaves it empty, and sets and reads only `declared_routine`.
     `retained` marks the copy of an earlier event, for a new subscriber or a restarted broker.
     """
 
@@ -51,17 +53,23 @@ class Record(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
     declared_routine: bool = False
     retained: bool = False
+    declared_class: str = ""
+
+    @property
+    def traffic_class(self) -> str:
+        """The traffic class of its topic, whichever release has captured it."""
+        return self.declared_class or (ROUTINE if self.declared_routine else traffic_class_of(self.topic))
 
     @property
     def is_routine(self) -> bool:
         """Whether it belongs to routine traffic, whatever its outcome."""
-        return self.declared_routine or is_routine_traffic(self.topic, self.cause)
+        return is_routine_traffic(self.traffic_class, self.cause)
 
     @property
     def has_fault(self) -> bool:
         """Whether it was refused or dropped, or is an error that normal operation does not have."""
         if self.kind == "error":
-            return is_fault(self.topic, self.cause, (self.read_error() or {}).get("code"))
+            return is_fault(self.topic, self.traffic_class, self.cause, (self.read_error() or {}).get("code"))
         return self.undelivered.startswith(("refused", "dropped"))
 
     @property
@@ -111,8 +119,8 @@ class TapState(msgspec.Struct, frozen=True):
 class CapturedMessage:
     """A message captured on `node`. If it was too large to keep, `body` is None and only `size` is known."""
 
-    routine_topics: Container[str] = frozenset()
-    """The methods that their providers have declared as routine."""
+    traffic_classes: Mapping[str, str] = MappingProxyType({})
+    """The classes of the topics that are not plain."""
 
     def __init__(
         self,
@@ -176,6 +184,7 @@ class CapturedMessage:
             if envelope.causes:  # There is one for each item, or one for all.
                 trace_id = envelope.causes[min(index, len(envelope.causes) - 1)] or trace_id
             size = self.size // self.count if item is None else len(bytes(item) if type(item) is msgspec.Raw else item)
+            traffic_class = self.traffic_classes.get(topic, PLAIN)
             records.append(
                 Record(
                     at=self.at,
@@ -193,8 +202,9 @@ class CapturedMessage:
                     budget=timeout if 0 < timeout < float("inf") else 0.0,
                     undelivered=self.undelivered,
                     headers=envelope.item_headers(index) if has_headers else {},
-                    declared_routine=topic in self.routine_topics,
+                    declared_routine=traffic_class == ROUTINE,
                     retained=kind is Kind.EVENT and self.is_retained,
+                    declared_class=traffic_class,
                 )
             )
         return records

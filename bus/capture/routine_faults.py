@@ -2,6 +2,7 @@
 
 import math
 from collections import OrderedDict, deque
+from collections.abc import Mapping
 
 import msgspec
 from covey.bus.messages import Envelope, Kind
@@ -38,7 +39,8 @@ class Fault(msgspec.Struct, frozen=True):
 class RoutineFaults:
     """The newest faults."""
 
-    def __init__(self) -> None:
+    def __init__(self, traffic_classes: Mapping[str, str]) -> None:
+        self._traffic_classes = traffic_classes
         self.evicted_until = -math.inf
         """The time of the latest fault that was evicted."""
         self._open_requests: OrderedDict[Call, Entry] = OrderedDict()
@@ -75,7 +77,9 @@ class RoutineFaults:
 
     def _keep_if_fault(self, error: Entry) -> None:
         """Store an unexpected error with the requests that it answers, and evict the oldest faults to make room."""
-        calls = [(record.destination, record.id) for record in error.decode().records if record.has_fault]
+        message = error.decode()
+        message.traffic_classes = self._traffic_classes
+        calls = [(record.destination, record.id) for record in message.records if record.has_fault]
         if not calls:
             return
         requests = [self._open_requests[call] for call in calls if call in self._open_requests]

@@ -92,6 +92,7 @@ class Endpoint:
         "is_closed",
         "missed",
         "missing_since",
+        "read_only",
         "route",
         "subscriptions",
         "unreported",
@@ -105,6 +106,7 @@ class Endpoint:
         self.accepts: tuple[str, ...] = ()
         self.in_flight = 0
         self.is_closed = False
+        self.read_only = False
         self.subscriptions: set[tuple[int, str]] = set()
         self.missed: dict[tuple[int, str, str], int] = {}
         self.unreported: set[tuple[int, str]] = set()
@@ -143,7 +145,6 @@ class LocalClient(Endpoint):
         "pending",
         "pid",
         "published",
-        "read_only",
         "reading_role",
         "reported_losses",
         "role",
@@ -166,7 +167,7 @@ class LocalClient(Endpoint):
         self.takes_first_cluster = False
         self.role = self.reading_role = role
         self.paused: dict[tuple[int, str], Subscribe] = {}
-        self.read_only = self.cancellable = self.is_draining = False
+        self.cancellable = self.is_draining = False
         self.is_unresponsive = False
         self.last_message_at = 0.0
         self.last_send_at: float | None = None

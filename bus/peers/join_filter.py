@@ -54,7 +54,9 @@ class JoinFilter:
             return "join_topic"
         source = f"join-{self._assign_number(connection, envelope.source)}@0"
         # The caller is not authenticated, so its headers must not reach the cluster.
-        return msgspec.structs.replace(envelope, source=source, role=Role.LOOK, uid=-1, key=key, headers=())
+        return msgspec.structs.replace(
+            envelope, source=source, role=Role.LOOK, reading_role=Role.LOOK, uid=-1, key=key, headers=()
+        )
 
     def route_reply(self, envelope: Envelope) -> tuple[Hashable, Envelope] | None:
         """Return the connection and envelope for a reply, or None if its caller was evicted."""

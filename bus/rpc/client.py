@@ -45,6 +45,7 @@ from covey.bus.messages import (
     Welcome,
     WorkerOptions,
 )
+from covey.bus.routine import BUILT_IN, CHECKS, POLL_PREFIX
 from covey.bus.streams import START_SUFFIX
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from covey.bus.transport.inproc import Pipe, listener_at
@@ -53,7 +54,6 @@ from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user
 from covey.bus.transport.trust import RateLimit
 from covey.bus.values.pydantic_types import is_model
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.config.utilities.routine import BUILT_IN, POLL_PREFIX
 from covey.errors import (
     ConnectionLost,
     CoveyError,
@@ -646,6 +646,8 @@ class Client:
             drain = DEFAULT_DRAIN_SECONDS if shared else 0.0
         drain = read_drain(drain)
         service = Service(name, verbs, shared, concurrency, self._streams.run)
+        if self._is_component:  # Its supervisor pings it.
+            service.verbs["ping"].traffic_class = CHECKS
         service.middleware = self._incoming
         for method, argument in () if self._is_component else arguments_named(service, CALL_OPTIONS):
             warnings.warn(
@@ -726,6 +728,7 @@ class Client:
         # Analysing a component's methods would delay its start.
         users_services = () if self._is_component else services
         secrets = {topic: names for each in users_services for topic, names in each.secret_arguments.items()}
+        traffic_classes = {each.name: classes for each in services if (classes := each.traffic_classes)}
         hello = Hello(
             self._requested_name,
             self._is_component,
@@ -741,10 +744,14 @@ class Client:
             first_cluster=self.binding.takes_first or msgspec.UNSET,
             label=self.label or msgspec.UNSET,
             read_only=self.wants_read_only or msgspec.UNSET,
+            traffic_classes=traffic_classes or msgspec.UNSET,
         )
         if secrets:
             hello = HelloWithSecrets(**msgspec.structs.asdict(hello), secrets=secrets)
-        self._outbox.add_control(HELLO, msgspec.msgpack.encode(hello))
+        body = msgspec.msgpack.encode(hello)
+        if len(body) > codec.MAX_ENVELOPE_BYTES:  # The broker would drop it. It learns the classes from responses too.
+            body = msgspec.msgpack.encode(msgspec.structs.replace(hello, traffic_classes=msgspec.UNSET))
+        self._outbox.add_control(HELLO, body)
 
     async def _register(self) -> None:
         self._check_process()

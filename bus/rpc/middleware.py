@@ -39,8 +39,9 @@ class Message(msgspec.Struct):
     For a queue, `kind` is "job", `topic` is the queue's name, `body` is the job's, and there is no `peer`.
     `job_id` is the job's id. `attempt` counts from 1 around its handler, and is 0 while the job is added.
 
-    An incoming call or send has its caller's verified `uid` and `role`, as in `Request`. Other messages have the `uid`
-    -1 and no `role`.
+    An incoming call or send has its caller's verified `uid` and `role`, as in `Request`. Its `is_read_only`,
+    `is_routine` and `is_long_poll` tell what the method's `verb` declares. Other messages have the `uid` -1, no `role`
+    and none of these flags.
     """
 
     kind: str
@@ -54,6 +55,9 @@ class Message(msgspec.Struct):
     attempt: int = 0
     welcome: bool = False
     is_stream: bool = False
+    is_read_only: bool = False
+    is_routine: bool = False
+    is_long_poll: bool = False
 
 
 class Middleware:

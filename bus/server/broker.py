@@ -77,7 +77,7 @@ class Broker:
         self.endpoint = f"inproc://covey-broker-{os.getpid()}-{next(_inproc_names)}"
         self.router = router = Router(settings.reserved)
         redaction = Redaction(settings.secret, settings.hidden)
-        self.capture = Capture(router.directory, redaction, router.exchange.responses.routine_topics)
+        self.capture = Capture(router.directory, redaction, router.exchange.traffic_classes)
         self.taps = self.capture.taps
         self.recorder = self.capture.recorder
         self._lost_sends = LostSends()

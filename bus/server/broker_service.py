@@ -56,17 +56,17 @@ class BrokerService:
         self._blocked_outbound: set[str] = set()
         self._blocked_inbound: set[str] = set()
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def status(self) -> BrokerStatus:
         """Return the clients, links, pending requests, and counters of refusals and losses."""
         return _build_status(self._broker)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def subscriptions(self, *, topic: str = "") -> SubscriptionList:
         """Return the subscriptions of this node's clients, or those that match a topic."""
         return await list_subscriptions(self._broker, topic)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def retained(self, request: Request, *, topic: str) -> list[dict[str, Any]]:
         """Return the last event of each source on a topic (or `name.*`), oldest first.
 
@@ -105,7 +105,7 @@ class BrokerService:
             if not router.directory.is_reserved_topic(event.envelope.topic):
                 router.fanout.retained.discard(key)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def links(self, request: Request, *, peer: int = 0) -> list[LinkLoad]:
         """Return the round trip, loss, throughput and queue of the links with a node, or with each one.
 
@@ -114,17 +114,17 @@ class BrokerService:
         loads = self._broker.peers.meter.loads(time.monotonic(), self._broker.router.directory.node.number, peer)
         return loads if request.role >= Role.OPERATOR else [msgspec.structs.replace(each, topics=[]) for each in loads]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def link_backlogs(self) -> list[LinkBacklog]:
         """Return the subscriptions of other nodes for which events wait on this one."""
         return list(list_link_backlogs(self._broker))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def traffic(self) -> list[TrafficCounters]:
         """Return messages and bytes exchanged with other brokers since startup, by network and service."""
         return self._broker.peers.traffic.counters()
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, routine=True)
     def cancel(self, request: Request, *, id: int) -> None:
         """Cancel one of the caller's own requests. Brokers send this to the node that has the request."""
         self._broker.cancel(request.source, id)
@@ -134,12 +134,12 @@ class BrokerService:
         """Record the capacity of each balanced service on the calling node. Called by its broker."""
         self._broker.set_capacities(request.node, capacities)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     def echo(self, *, data: bytes) -> bytes:
         """Return `data`. The DCM tests a network path with this."""
         return data
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     def clock(self) -> float:
         """Return the host's Unix time, with which other nodes compare theirs."""
         return wall_clock.now().timestamp()
@@ -217,7 +217,7 @@ class BrokerService:
         """Return the names with which only the topics of components may begin."""
         return sorted(self._broker.router.directory.reserved | {"controller"})
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine=True)
     def vouch(self, *, nodes: list[int], seconds: float) -> None:
         """Use slow heartbeats for these nodes for `seconds` (at most 60), during which the caller monitors them."""
         self._broker.peers.vouch(nodes, min(seconds, MAX_VOUCH_SECONDS))
@@ -228,12 +228,13 @@ class BrokerService:
         for name, increment in grown.items():
             add_to_counter(self._broker.router.counters, name, increment)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def latencies(self, *, side: Side = "both") -> dict[str, LatencyHistogram]:
         """Return latency histograms by method since startup. `side` selects the requests made here or served here."""
         self._broker.capture.store_noted()
         routine = self._broker.recorder.count_routine_responses() if side == "both" else None  # It knows no sides.
-        return self._broker.router.exchange.latencies.state(side, routine)
+        exchange = self._broker.router.exchange
+        return exchange.latencies.state(side, routine, exchange.traffic_classes.by_topic)
 
     @verb(Role.COMPONENT)
     def know_classes(self, *, classes: list[dict[str, Any]]) -> None:
@@ -243,22 +244,22 @@ class BrokerService:
         """
         self._broker.taps.redact.set_classes(classes)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine=True)
     def tap_names(self) -> dict[int, str]:
         """Return the names of the cluster's nodes by number. Like the other methods of taps, it is never captured."""
         return self._broker.router.directory.node_names.names
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def tap_status(self) -> BrokerStatus:
         """Like `status`, for a tap that names the clients."""
         return _build_status(self._broker)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def tap_classes(self) -> list[dict[str, Any]]:
         """Return the resource classes that taps use to format values."""
         return self._broker.taps.redact.classes
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def tap_attach(
         self,
         request: Request,
@@ -310,7 +311,7 @@ class BrokerService:
             return TapAttached(tap=tap, node=number, at=time.time(), reach=reach, periods=periods)
         return TapAttached(tap=tap, node=number, at=time.time(), periods=periods)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True, long_poll=True)
     async def tap_next(self, request: Request, *, tap: int, wait: float = 1.0) -> TapBatch:
         """Return the records since the last fetch and the node's time, waiting up to `wait` seconds for the first."""
         attached = self._find_tap(request, tap)
@@ -329,7 +330,7 @@ class BrokerService:
         attached.is_admin = request.role >= Role.ADMIN
         return attached
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def tap_detach(self, request: Request, *, tap: int) -> TapBatch:
         """End a tap, and return its final counters and the remaining records that fit."""
         records = self._find_tap(request, tap).take_now(MAX_RECORDS_PER_FETCH)
@@ -337,7 +338,7 @@ class BrokerService:
         self._broker.announce_taps()
         return TapBatch(records=records, counters=counters, at=time.time())
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def tap_state(self, request: Request) -> TapState:
         """Return the context for a recording: node, peer names, classes, and up to 4 MiB of retained events."""
         _require_admin(request)

@@ -1,7 +1,6 @@
 """Passes a broker's messages to the flight recorder and the taps, after they have been forwarded."""
 
 import time
-from collections.abc import Container
 from typing import Any
 
 from covey.bus import codec
@@ -9,6 +8,7 @@ from covey.bus.capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder
 from covey.bus.capture.record import CapturedMessage
 from covey.bus.capture.redaction import Redaction
 from covey.bus.capture.tap import Taps
+from covey.bus.capture.traffic_classes import TrafficClasses
 from covey.bus.messages import (
     Envelope,
     Kind,
@@ -28,12 +28,12 @@ Noted = tuple[str, Envelope, bytes, str, Any, float, str]
 class Capture:
     """Before it routes a message, the broker only appends it to `noted`, which keeps it ahead of its consequences."""
 
-    def __init__(self, directory: Directory, redaction: Redaction, routine_topics: Container[str]) -> None:
+    def __init__(self, directory: Directory, redaction: Redaction, traffic_classes: TrafficClasses) -> None:
         self.taps = Taps(redaction)
-        self.recorder = Recorder(routine_topics)
+        self.recorder = Recorder(traffic_classes)
         self.noted: list[Noted] = []
         self._directory = directory
-        self._routine_topics = routine_topics
+        self._traffic_classes = traffic_classes.by_topic
 
     def store_noted(self) -> None:
         """Pass on the noted messages, except those of the taps themselves, and the calls that read streams."""
@@ -51,7 +51,7 @@ class Capture:
                 node = self._directory.node.number
                 arrived_at = time.time() - (time.monotonic() - now)
                 message = CapturedMessage(arrived_at, node, direction, envelope, source, body, 0, undelivered)
-                message.routine_topics = self._routine_topics
+                message.traffic_classes = self._traffic_classes
                 self.taps.offer(message)
 
     def store(self, direction: str, envelope: Envelope, body: bytes) -> None:

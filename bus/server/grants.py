@@ -8,11 +8,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Literal
 
 import msgspec
-from covey.bus.messages import Role, topic_matches
+from covey.bus.messages import Envelope, Role, topic_matches
 from covey.bus.peers.endpoints import Endpoint, LocalClient
+from covey.bus.previous_release import changes_nothing
 from covey.errors import Denied, NoService
-
-from .read_methods import changes_nothing
 
 PatternField = Literal["locks", "services", "topics", "queues"]
 Field = Literal["keys", PatternField]
@@ -76,16 +75,27 @@ class Grants:
         return self.by_uid.get(uid, NO_GRANT)
 
     def role_of_call(self, origin: Endpoint, destination: str, topic: str) -> Role:
-        """Return the role of a request: operator if a grant covers its service, since methods need that by default.
-
-        A read-only client has its user's role for a method that changes nothing. Raises NoService while the grants are
-        unknown, because the service would deny a caller who only has to wait.
-        """
+        """Return the role of a request from a sender that has the role look. Raises as `_granted_role` does."""
         if not isinstance(origin, LocalClient):
             return Role.LOOK
         service = destination.partition("@")[0]
-        if origin.read_only:
+        if origin.read_only:  # A provider of 0.10.0 ignores the reading role.
             return origin.reading_role if changes_nothing(service, topic) else Role.LOOK
+        return self._granted_role(origin, service)
+
+    def reading_role_of_call(self, origin: Endpoint, request: Envelope) -> int:
+        """Return the role that a read-only client has for a read-only method, which is that of its user, or else 0."""
+        if not isinstance(origin, LocalClient):
+            return request.reading_role  # Another broker is trusted for its callers' roles.
+        if not origin.read_only:
+            return 0
+        return origin.reading_role or self._granted_role(origin, request.destination.partition("@")[0])
+
+    def _granted_role(self, origin: LocalClient, service: str) -> Role:
+        """Return operator if the user's grant covers a service, since methods need that by default.
+
+        Raises NoService while the grants are unknown, because the service would deny a caller who only has to wait.
+        """
         if self._is_reserved(service):
             return Role.LOOK
         if self.by_uid is None:

@@ -5,6 +5,8 @@ from typing import Annotated, Any, Literal, Protocol
 from covey.bus.capture.record import Record, RecordedPeriods, TapCounters, TapState
 from covey.bus.counters import LinkLoad, LinkStatus, SessionStatus, TrafficCounters
 from covey.bus.messages import NodeInfo, Peer, Role, SubnetRoute
+from covey.bus.previous_release import traffic_class_of
+from covey.bus.routine import WAITING
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Result, one_of
 from msgspec import UNSET
@@ -131,6 +133,7 @@ class LatencyHistogram(Result, frozen=True):
 
     `recent_steps` has only the responses of the last 10 to 20 seconds. A difference of two histograms has none.
     `routine` counts the responses that were routine traffic. It is omitted for only one side.
+    `long_poll` tells whether the method is one. A broker of 0.10.0 omits it.
     """
 
     errors: int
@@ -138,6 +141,11 @@ class LatencyHistogram(Result, frozen=True):
     steps: list[tuple[int, int]]
     recent_steps: list[tuple[int, int]] = []
     routine: Maybe[int] = UNSET
+    long_poll: Maybe[bool] = UNSET
+
+    def is_long_poll(self, topic: str) -> bool:
+        """Whether the method, which has this topic, only waits. Its latency then says nothing about speed."""
+        return traffic_class_of(topic) == WAITING if self.long_poll is UNSET else self.long_poll
 
 
 class TapAttached(Result, frozen=True):

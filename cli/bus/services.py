@@ -9,7 +9,6 @@ from covey.cli.core.session import Session
 from covey.cli.tap.latency import latency_rows
 from covey.cli.tap.model.processes import is_built_in
 from covey.cli.tap.sources.brokers import Brokers, Histograms, Measurement
-from covey.config.utilities.routine import is_long_poll
 
 if TYPE_CHECKING:
     from covey.bus.messages import NodeInfo
@@ -88,7 +87,9 @@ def _service_row(name: str, shares: list[_Share]) -> dict[str, Any]:
 def _figures(shares: list[_Share]) -> dict[str, Any]:
     total = _merge(histogram for share in shares for histogram in share.requests.total.values())
     recent = [(_merge(share.requests.recent.values()), share.requests.seconds) for share in shares]
-    prompt = _merge(part for share in shares for topic, part in share.requests.total.items() if not is_long_poll(topic))
+    prompt = _merge(
+        part for share in shares for topic, part in share.requests.total.items() if not part.is_long_poll(topic)
+    )
     latest = _merge(part for share in shares for part in _recent_histograms(share.requests))
     return {
         "rate": round(sum((row["count"] + row["unanswered"]) / seconds for row, seconds in recent), 2),
@@ -109,7 +110,7 @@ def _recent_histograms(requests: Measurement) -> Iterator[LatencyHistogram]:
     from msgspec import structs
 
     for topic, histogram in requests.total.items():
-        if not is_long_poll(topic):
+        if not histogram.is_long_poll(topic):
             yield structs.replace(histogram, steps=histogram.recent_steps)
 
 

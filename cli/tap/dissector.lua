@@ -24,6 +24,7 @@ local fields = {
 }
 for _, field in ipairs(ENVELOPE) do
     local title = field.name:gsub("^%l", string.upper):gsub("_", " ")
+    if field.name == "request_id" then title = "Request id or traffic class" end
     fields[field.name] = ProtoField[field.form]("covey." .. field.name, title)
 end
 covey.fields = fields

@@ -10,7 +10,6 @@ from covey.cli.core.command_types import standalone_command
 from covey.cli.core.options import DURATION
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import Session, run_query
-from covey.config.utilities.routine import is_long_poll
 
 from .model.routine import long_polls_option
 from .options import node_option
@@ -45,7 +44,8 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
             parts = list((await brokers.histograms(side)).values())
         else:
             parts = [measurement.recent for measurement in (await brokers.measure(side, duration)).values()]
-        rows = [row for row in latency_rows(parts) if long_polls or not is_long_poll(row["topic"])]
+        hidden = set() if long_polls else find_long_polls(parts)
+        rows = [row for row in latency_rows(parts) if row["topic"] not in hidden]
         return sorted(rows, key=lambda row: -(row[by] or 0))[:top]
 
     def render(data: list[dict[str, Any]]) -> list[Block]:
@@ -55,6 +55,11 @@ def hist(node: str | None, duration: float | None, top: int | None, by: str, lon
         return [Table(columns, lines, "no requests yet")]
 
     return run_query(request, render, timeout=10.0 + (duration or 0.0))
+
+
+def find_long_polls(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> set[str]:
+    """Return the topics that any of the brokers knows as long polls."""
+    return {topic for by_topic in histograms for topic, histogram in by_topic.items() if histogram.is_long_poll(topic)}
 
 
 def latency_rows(histograms: Iterable[Mapping[str, LatencyHistogram]]) -> list[dict[str, Any]]:

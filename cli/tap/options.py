@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 from covey.cli.core.command_types import command_summary
@@ -15,6 +15,9 @@ from covey.cli.core.session import print_local_result
 from .model.routine import is_open_ended, is_terminal, long_polls_option, routine_option
 from .model.window import Moment, MomentType
 from .views.view import View
+
+if TYPE_CHECKING:
+    from covey.bus.capture.record import Record
 
 
 class Sample(Converter):
@@ -102,12 +105,14 @@ class TapOptions:
         else:
             view = (PairView if self.pairs else View)(stream, self.payload, self.count)
         view.slower = self.slower or 0.0
-        view.hides_topic = self._hides_topic
+        view.hides_call = self._hides_call
         return view
 
-    def _hides_topic(self, topic: str) -> bool:
-        """Whether --slower leaves out a topic: an open-ended one that neither --long-polls nor the filter asks for."""
-        return self.slower is not None and not self.long_polls and is_open_ended(topic) and topic not in self.filter
+    def _hides_call(self, record: Record) -> bool:
+        """Whether --slower leaves out a call: an open-ended one that neither --long-polls nor the filter asks for."""
+        if self.slower is None or self.long_polls:
+            return False
+        return is_open_ended(record) and record.topic not in self.filter
 
 
 def _complete_subcommand(context: click.Context, _: click.Parameter, prefix: str) -> list[Any]:

@@ -1,7 +1,6 @@
 """The `covey top` command and its plain-text output."""
 
 import sys
-from functools import partial
 
 import click
 from covey.cli.core.command_types import standalone_command
@@ -10,9 +9,8 @@ from covey.cli.core.output import Stream, print_blocks, print_note
 from covey.cli.core.session import Session, run_in_session
 from covey.cli.tap.model.routine import is_terminal, long_polls_option, routine_option
 from covey.config.hints.install_hints import install_hint, requirements_of
-from covey.config.utilities.routine import is_long_poll
 
-from .sampling import LiveSampler, Sample, SampleSource
+from .sampling import LiveSampler, SampleSource
 from .tables import render_sample
 
 
@@ -58,8 +56,9 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
             print_note(f"using plain output, press Ctrl-C to stop; for the interactive screen, {hint}")
             screen = False
 
-    async def show(source: SampleSource, interval: float) -> int:
-        take_sample = source if long_polls or routine else partial(_without_long_polls, source)
+    long_polls = long_polls or routine
+
+    async def show(take_sample: SampleSource, interval: float) -> int:
         if not screen:
             await _print(take_sample, stream, interval, count)
             return 0
@@ -79,18 +78,11 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
     if recording is not None:
         from .playback import RecordingSampler
 
+        sampler = RecordingSampler(recording, every, long_polls=long_polls)
         # `asyncio.run` would postpone Ctrl-C until a blocking read of the recording has returned.
         with asyncio.Runner() as runner:
-            return runner.get_loop().run_until_complete(show(RecordingSampler(recording, every).sample, 0.0))
+            return runner.get_loop().run_until_complete(show(sampler.sample, 0.0))
     return run_in_session(watch, endless=True)
-
-
-async def _without_long_polls(take_sample: SampleSource) -> Sample | None:
-    """Leave out the long polls. On a terminal, those that have failed stay."""
-    sample = await take_sample()
-    if sample is None or "routine" in sample:
-        return sample
-    return sample | {"services": [row for row in sample["services"] if not is_long_poll(row["topic"])]}
 
 
 async def _print(take_sample: SampleSource, stream: Stream, interval: float, count: int | None) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from covey.bus.routine import WAITING
 from covey.bus.text.timestamps import format_time
 from covey.cli.tap.sources.brokers import Histograms
 from covey.cli.tap.sources.recordings import read_messages
@@ -56,10 +57,11 @@ class _State(msgspec.Struct):
 class RecordingSampler:
     """Produces one sample per `seconds` of a recording."""
 
-    def __init__(self, file: str, seconds: float) -> None:
+    def __init__(self, file: str, seconds: float, *, long_polls: bool = True) -> None:
         from covey.bus.server.routing.latencies import Latencies
 
         self._seconds = seconds
+        self._long_polls = long_polls
         self._latencies = Latencies()
         self._pending_requests: dict[tuple[str, int], Record] = {}
         self._resources: dict[str, Reading] = {}
@@ -102,7 +104,10 @@ class RecordingSampler:
             yield self._make_sample(at, histograms, values)
 
     def _process(self, record: Record, from_header: bool = False) -> None:
-        if record.kind == "request" and record.id:
+        if record.traffic_class == WAITING and not self._long_polls:
+            # A broker may have learnt the class only from this response, so that the request is pending.
+            self._pending_requests.pop((record.destination, record.id), None)
+        elif record.kind == "request" and record.id:
             self._pending_requests[record.source, record.id] = record
         elif record.kind in ("reply", "error"):
             request = self._pending_requests.pop((record.destination, record.id), None)

@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from covey.cli.bus.links import fetch_named_loads
 from covey.cli.core.output import fields_of, print_note, timestamp
 from covey.cli.core.session import Session
-from covey.cli.tap.latency import latency_rows
+from covey.cli.tap.latency import find_long_polls, latency_rows
 from covey.cli.tap.sources.brokers import Histograms, subtract_histograms
 from covey.components.client.routine_calls import polling
-from covey.config.utilities.routine import is_long_poll
 from covey.errors import CoveyError, Denied
 
 from .failover import sample_failover
@@ -85,6 +84,9 @@ class LiveSampler:
             routine = {topic for topic in gained if self._is_hidden(topic, gained[topic])}
             sample["routine"] = [row for row in sample["services"] if row["topic"] in routine]
             sample["services"] = [row for row in sample["services"] if row["topic"] not in routine]
+        elif not self._long_polls:  # Unlike on a terminal, those that have failed are left out too.
+            hidden = find_long_polls([histograms])
+            sample["services"] = [row for row in sample["services"] if row["topic"] not in hidden]
         self._histograms, self._sampled_at = histograms, now
         return sample
 
@@ -92,7 +94,7 @@ class LiveSampler:
         """Whether all new calls of a method were routine and have succeeded."""
         if gained.errors or gained.unanswered:
             return False
-        if is_long_poll(topic):
+        if gained.is_long_poll(topic):
             return not self._long_polls
         return (gained.routine or 0) >= sum(count for _, count in gained.steps)
 

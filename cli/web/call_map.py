@@ -75,7 +75,7 @@ class CallMap:
         edge.errors += entry.has_failed
         if self._window:
             edge.recent_calls[int(request.at)] += is_new
-        if entry.seconds is not None and (job or not is_open_ended(request.topic)):
+        if entry.seconds is not None and (job or not any(map(is_open_ended, entry.call.messages))):
             edge.latencies.append(round(entry.seconds * 1000, 3))
 
     def snapshot(self) -> dict[str, Any]:

@@ -5,12 +5,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 
+from covey.bus.routine import POLL_PREFIX
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.local_endpoint import find_endpoint
 from covey.cli.core.options import Settings
 from covey.cli.core.session import Session, connect_to_node, start_session
 from covey.components.client.routine_calls import polling
-from covey.config.utilities.routine import POLL_PREFIX
 from covey.errors import Timeout
 
 

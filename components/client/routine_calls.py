@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING
 
-from covey.config.utilities.routine import POLL_PREFIX
+from covey.bus.routine import POLL_PREFIX
 
 if TYPE_CHECKING:
     from covey.bus.rpc.client import Client

@@ -29,7 +29,7 @@ class ReadinessHandlers:
         self.pending_settings: Callable[[], Awaitable[str]] | None = None
         """Returns why the node does not run the cluster's controller settings yet, if it does not."""
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def readiness(self, request: Request) -> list[PluginObstacle]:
         """Return an obstacle for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
@@ -47,7 +47,7 @@ class ReadinessHandlers:
             rows = [row.without_reason() for row in rows]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def failover_readiness(self) -> dict[str, str]:
         """Return the nodes that are not ready for a failover service, with a reason that names only the service."""
         self._rpc.require_online("check the readiness for failover")

@@ -101,7 +101,7 @@ class ReloadHandlers:
         self._lock = lock
         self._find_listed_nodes = find_listed_nodes
 
-    @verb(Role.ADMIN)
+    @verb(Role.ADMIN, routine="checks")
     async def reload(
         self, request: Request, *, plan: bool = False, force: bool = False, predict: bool = False
     ) -> Reload:

@@ -51,7 +51,7 @@ class RestartHandlers:
             else:
                 self._require_supervisor().restart_daemon()
 
-    @verb(Role.ADMIN)
+    @verb(Role.ADMIN, read_only=True)
     async def daemon_id(self) -> str:
         """Return an id that changes when the daemon restarts. Unlike a boot id, an offline node has one too."""
         return self._id

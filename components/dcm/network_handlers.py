@@ -66,7 +66,7 @@ class NetworkHandlers:
 
     # --- networks ---------------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def network_ls(self) -> list[NetworkRow]:
         """Return the networks, each with the names of its subnetworks and the priorities that are set."""
         topology = self._local_node.networks
@@ -130,7 +130,7 @@ class NetworkHandlers:
         )
         return RemovedNetwork(name, warnings)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def network_explain(self, *, service: str, number: int | None = None) -> AddressOrder:
         """Return the order in which a node (default: this one) tries a service's addresses, and those it skips."""
         replica = self._local_node.require_replica()
@@ -148,7 +148,7 @@ class NetworkHandlers:
         named = [replace(choice, node_name=topology.nodes[choice.node].name) for choice in chosen]
         return AddressOrder(service, node, named, rejected, from_name=topology.nodes[node].name)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def network_traffic(self, *, number: int | None = None) -> list[TrafficCounters]:
         """Return the messages and bytes a node (default: this one) exchanged since start, by network and service."""
         if self._rpc.is_remote(number):
@@ -219,7 +219,7 @@ class NetworkHandlers:
 
     # --- subnetworks ------------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def subnet_ls(self) -> list[SubnetRow]:
         """Return the subnetworks; `defined` is false for those implied by an address."""
         topology = self._local_node.networks
@@ -290,7 +290,7 @@ class NetworkHandlers:
 
     # --- addresses --------------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def address_ls(self, *, number: int | None = None) -> list[AddressRow]:
         """Return the addresses of one node or all, each with its subnetwork and network."""
         topology = self._local_node.networks

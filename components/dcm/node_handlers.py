@@ -62,7 +62,7 @@ class NodeHandlers:
 
     # --- queries ----------------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def node_show(self, *, number: int | None = None) -> NodeDetails:
         """Return one node: by default this one."""
         target = self._local_node.require_replica().node.number if number is None else number
@@ -80,7 +80,7 @@ class NodeHandlers:
             waiting_for=machine.waiting_for if node.state == "pending online" else [],
         )
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def node_verdict(self) -> NodeVerdict:
         """Return the last identity check result, with the remedy as `fix`. Read-only."""
         verdict = await self._last_verdict()
@@ -101,7 +101,7 @@ class NodeHandlers:
         reason = local_node.host.original_id_problem or "not checked yet: this node has not joined since it started"
         return join_check.check_identity(local_node.host.original_id, local, None, global_known=False, failure=reason)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def node_boot_log(self, *, number: int | None = None) -> list[BootStep]:
         """Return the last boot of a node as a timeline."""
         if self._rpc.is_remote(number):
@@ -228,7 +228,7 @@ class NodeHandlers:
                 raise Refused(f"this node is already in {name}", "nothing was done")
             return await self._mover.move_to(cluster_id, force, wait)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def node_moving(self) -> MoveProgress:
         """Return this daemon's current or last move."""
         return self._mover.progress()

@@ -343,7 +343,7 @@ class GroupsService:
 
     # --- RPC methods for observers ----------------------------------------------------------------------------------
 
-    @verb(Role.OPERATOR, long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True, read_only=True)
     async def poll(
         self,
         request: Request,
@@ -362,7 +362,7 @@ class GroupsService:
         """
         return await self._engine.submit(Poll(group, since, wait, frozen, fast), request.cause)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def ls(self, request: Request) -> list[GroupSummary]:
         """List non-empty groups as `{name, view, members, sequence, phase}`, where `members` is a count."""
         return await self._engine.submit(ListGroups(), request.cause)
@@ -372,17 +372,17 @@ class GroupsService:
         """Return the number of groups, including the empty ones that are not forgotten."""
         return self._engine.group_count
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def show(self, request: Request, *, name: str) -> GroupDetails:
         """Return one group: `{name, view, sequence, members, state, voted, fast, phase}`."""
         return await self._engine.submit(Show(name), request.cause)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def members(self, request: Request, *, group: str) -> tuple[GroupMember, ...]:
         """List the members of a group in the order in which they joined: `{node, boot_id, member, joined}`."""
         return (await self.show(request, name=group)).members
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def transcript(self, request: Request, *, name: str) -> list[VoteTranscript]:
         """List a group's recent votes, oldest first.
 

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 from covey.bus.messages import MAX_NAME_LENGTH
+from covey.bus.routine import JOB_TRACE_PREFIX
 from covey.bus.rpc.typed.interface import Interface
 from covey.bus.rpc.typed.results import Maybe, Result, one_of
-from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from msgspec import Meta
 
 from .health import Finding

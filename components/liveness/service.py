@@ -138,19 +138,19 @@ class LivenessService:
 
     # --- RPC methods ----------------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def status(self) -> LivenessStatus:
         """Return the current view, the quorum state, the leader and the state of each peer."""
         result: LivenessStatus = await self._driver.request(StatusRequest())
         undecodable = {str(node): count for node, count in sorted(self._decoder.undecodable.items())}
         return replace(result, probes=dict(sorted(self._probes.counters.items())), not_understood=undecodable)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def traffic(self) -> list[TrafficCounters]:
         """Return probe messages and bytes per network, in the format of `bus.traffic`."""
         return self._probes.traffic.counters()
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def views(self, *, last: int = 10) -> list[PastView]:
         """List the most recent views with their members, changes and times, oldest first."""
         result: list[PastView] = await self._driver.request(ViewsRequest(last))
@@ -168,12 +168,12 @@ class LivenessService:
         result: ViewReached = await self._driver.request(LeaveRequest())
         return result
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def seen(self) -> list[PathObservation]:
         """Return this node's observations of its network paths; `paths` merges those of all nodes."""
         return list(await self._driver.request(ObservationsRequest()))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def paths(self, *, network: str = "") -> list[PathStatus]:
         """Return the state of every probed path between two interfaces, as seen from both ends.
 

@@ -77,12 +77,12 @@ class QueueService:
         self._fetch_read_grant = fetch_read_grant
         self._storing = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
 
-    @covey.verb(covey.Role.LOOK, together=NewJob)
+    @covey.verb(covey.Role.LOOK, together=NewJob, routine="never")
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
         """Add a job, unless the queue has one with this id."""
         return await self._add_jobs(requests.request(0), requests.arguments)  # A batch has only one caller.
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, routine="never")
     async def put_all(self, request: covey.Request, *, jobs: NewJobs, only_new: bool = False) -> list[bool]:
         """Add several jobs. Return whether each one exists now, or with `only_new` whether this call has added it."""
         responses = await self._add_jobs(request, jobs)
@@ -144,7 +144,7 @@ class QueueService:
             request, "unsubscribe", arguments, list[str], lambda machine: machine.unsubscribe(queue, topic)
         )
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, routine="never")
     async def pause(self, request: covey.Request, *, queue: QueueName, paused: bool = True) -> bool:
         """Hand out no more jobs of the queue, or without `paused` do so again. Return whether that is a change."""
         await self._require_grant(request, queue)
@@ -168,12 +168,12 @@ class QueueService:
         """Forget all owners and pauses. The fixture `apps` calls this after each test."""
         await self._execute(request, "forget", {}, type(None), QueueMachine.forget)
 
-    @covey.verb(covey.Role.LOOK, together=NewEvent)
+    @covey.verb(covey.Role.LOOK, together=NewEvent, routine="never")
     async def publish(self, requests: Any) -> list[Published | covey.CoveyError]:
         """Add an event as a job to each subscribed queue that lacks it, or to none if one is full."""
         return await self._add_events(requests.request(0), requests.arguments)
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, routine="never")
     async def publish_all(self, request: covey.Request, *, events: NewEvents) -> list[Published | None]:
         """Publish several events. A refused one has None as its result."""
         responses = await self._add_events(request, events)
@@ -200,7 +200,7 @@ class QueueService:
                 responses[position] = _build_publish_response(events[position], delivery)
         return [responses[position] for position in sorted(responses)]
 
-    @covey.verb(covey.Role.COMPONENT)
+    @covey.verb(covey.Role.COMPONENT, routine="never")
     async def submit_events(self, request: covey.Request, *, events: list[Publication]) -> list[Delivery]:
         """Add events that `publish` has checked."""
         await self._router.enable()
@@ -272,7 +272,7 @@ class QueueService:
                 return True
         return response
 
-    @covey.verb(covey.Role.LOOK, long_poll=True)
+    @covey.verb(covey.Role.LOOK, long_poll=True, read_only=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:
         """Wait up to `wait` seconds for a job to be done or failed, then return the job in any state."""
         await self._require_read_grant(request, queue)
@@ -287,7 +287,7 @@ class QueueService:
             await self._require_read_grant(request, queue)
         return job
 
-    @covey.verb(covey.Role.LOOK, long_poll=True)
+    @covey.verb(covey.Role.LOOK, long_poll=True, read_only=True)
     async def statuses(
         self, request: covey.Request, *, queue: QueueName, ids: JobIds, wait: Seconds = 0.0
     ) -> list[JobStatus]:
@@ -305,7 +305,7 @@ class QueueService:
             await self._require_read_grant(request, queue)
         return statuses
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True)
     async def jobs(
         self,
         request: covey.Request,
@@ -331,14 +331,14 @@ class QueueService:
 
         return await self._execute(request, "jobs", query, JobList, lambda machine: machine.list_jobs(**query), recall)
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True, routine="checks")
     async def stats(self, request: covey.Request) -> Stats:
         """Count the jobs and workers of each queue."""
         if not await self._router.is_in_use():
             return QueueMachine().stats()
         return await self._router.route(request, "stats", {}, Stats, Dispatcher.stats)
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True, routine="checks")
     async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
 
@@ -352,7 +352,7 @@ class QueueService:
             return []
         return await self._router.route(request, "findings", {}, list[covey.Finding], check)
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, routine="never")
     async def retry(
         self,
         request: covey.Request,
@@ -374,7 +374,7 @@ class QueueService:
             request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing), recall, size
         )
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, routine="never")
     async def remove(
         self,
         request: covey.Request,

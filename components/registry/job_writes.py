@@ -3,6 +3,7 @@
 import time
 
 import msgspec
+from covey.bus.routine import JOB_TRACE_PREFIX
 from covey.bus.rpc.services.service import Request
 from covey.bus.values import models
 from covey.components.client.queues.bodies import compress, read_size
@@ -10,7 +11,6 @@ from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
 from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
 from covey.components.queue.stored_job import StoredJob
-from covey.config.utilities.routine import JOB_TRACE_PREFIX
 from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 
 from . import messages

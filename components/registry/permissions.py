@@ -1,6 +1,7 @@
 """Checks what a role alone does not decide: the reads and writes of applications, and writes under reserved locks.
 
 An application may read what it may write. Every user may also read the hold, and what `status_keys.py` describes.
+A method with `@checks_caller` also admits the read-only role, and must check such a caller with `Permissions`.
 """
 
 import asyncio
@@ -30,11 +31,6 @@ from . import messages
 from .requests.validation import check_request_id
 from .runtime.forwarding import RequestRouter
 from .status_keys import is_status_listing, reduce_listing
-
-APPLICATION_METHODS = frozenset(
-    {"put", "delete", "txn", "enqueue", "add_job", "lease_grant", "lease_renew", "lease_revoke"}
-)
-"""The methods for operators that also admit the read-only role. Each must check such a caller with `Permissions`."""
 
 FENCING_LOCKS = (failover.LOCKS + failover.FENCING, failover.LOCKS + failover.CHECKING)
 """Prefixes of the locks under which nodes are fenced and devices are checked."""

@@ -14,7 +14,7 @@ from covey.bus.counters import LinkLoad, TrafficCounters
 from covey.bus.messages import Role
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.component_context import ComponentContext
-from covey.bus.rpc.services.service import Request, Requests, Seconds, verb
+from covey.bus.rpc.services.service import Request, Requests, Seconds, checks_caller, verb
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.bus.rpc.typed.results import Maybe
 from covey.bus.values import models
@@ -52,7 +52,7 @@ from msgspec.structs import replace
 from . import job_writes, messages
 from .admin.backup_download import BackupDownload
 from .messages import SERVICE, Caller, Change
-from .permissions import APPLICATION_METHODS, Permissions, may_write_unchecked, needs_check
+from .permissions import Permissions, may_write_unchecked, needs_check
 from .runtime.engine_choice import usable_engines
 from .runtime.forwarding import RequestRouter
 from .runtime.id_scoping import IdScoping
@@ -131,12 +131,12 @@ class RegistryService:
         self._takes_jobs = False
         self._storing_jobs = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def get(self, request: Request, *, key: str, consistency: Consistency = "linear") -> Awaitable[GetResult]:
         """Return a key's value and mod_revision, and the current revision."""
         return self._permissions.read(request, messages.Get(key, consistency))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def ls(
         self,
         request: Request,
@@ -149,7 +149,7 @@ class RegistryService:
         """List the keys under one or more prefixes at one revision. Paginate with `after` and `limit` (0 for all)."""
         return self._permissions.read(request, messages.List(prefix, consistency, after, limit))
 
-    @verb(Role.LOOK, long_poll=True)
+    @verb(Role.LOOK, long_poll=True, read_only=True)
     def watch(
         self, request: Request, *, prefix: Prefix, from_revision: int = 0, wait: Seconds = 0.0
     ) -> Awaitable[WatchResult]:
@@ -158,27 +158,28 @@ class RegistryService:
             wait = clamp_wait(wait, max(request.budget - TIMEOUT_MARGIN_SECONDS, 0.0))
         return self._permissions.watch(request, messages.Watch(prefix, from_revision, wait))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def status(self, request: Request) -> Awaitable[RegistryStatus]:
         """Return the phase, the primary, each server's log position and lag, and any faults."""
         return self._engine.execute(messages.Status(), request)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def system(self, request: Request, *, kind: str, since_index: int = 0) -> Awaitable[RetainedEntries]:
         """List the retained system entries of one kind, in index order."""
         return self._engine.execute(messages.ListSystem(kind, since_index), request)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def links(self, *, peer: int = 0) -> list[LinkLoad]:
         """Return the load of this node's direct links to other registry servers. See also `bus.links`."""
         return self._engine.link_loads(peer)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def traffic(self) -> list[TrafficCounters]:
         """Return the traffic on direct links between registry servers, by network. See also `bus.traffic`."""
         return self._engine.traffic()
 
     @verb(Role.OPERATOR, together=Put)
+    @checks_caller
     def put(self, requests: Requests[Put]) -> Any:
         """Write a key. With `if_revision`, write only if its mod_revision matches (0 for a missing key).
 
@@ -227,11 +228,13 @@ class RegistryService:
         return written
 
     @verb(Role.OPERATOR, together=Delete)
+    @checks_caller
     def delete(self, requests: Requests[Delete]) -> Any:
         """Delete a key. With `if_revision`, delete only if its mod_revision matches."""
         return self._write_batch(requests, [Operation("delete", delete.key) for delete in requests.arguments])
 
     @verb(Role.OPERATOR)
+    @checks_caller
     def txn(
         self,
         request: Request,
@@ -317,7 +320,7 @@ class RegistryService:
             return self._writes.execute(message, request)
         return self._engine.execute(message, request)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def backup(self, request: Request, *, consistency: Consistency = "linear") -> BackupTransfer:
         """Take a snapshot on the primary, or a stale one on any server. Returns `{node, token, size, parts}`."""
         self._backup_download.check_idle()
@@ -326,7 +329,7 @@ class RegistryService:
             return models.convert(snapshot, BackupTransfer, "the result of 'backup'")
         return self._backup_download.start(self._node, snapshot)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def backup_part(self, *, token: str, part: int) -> bytes:
         """Return one part of a backup, numbered from 0."""
         return self._backup_download.read_chunk(token, part)
@@ -341,7 +344,8 @@ class RegistryService:
 
     # --- jobs ---
 
-    @verb(Role.OPERATOR, together=NewJob)
+    @verb(Role.OPERATOR, together=NewJob, routine="never")
+    @checks_caller
     async def add_job(self, requests: Requests[NewJob]) -> list[bool | CoveyError | None]:
         """Create a job's key, and return whether its id was free. After None, call `covey-queue.put` instead."""
         caller = requests.request(0).source  # A batch has only one.
@@ -377,7 +381,7 @@ class RegistryService:
         pairs = zip(transactions.values(), calls, strict=True)
         return await _gather_results([partial(self._engine.execute, *pair) for pair in pairs])
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     def job_usage(self, request: Request) -> Awaitable[JobUsage]:
         """Return how much of their shares of the quota the jobs take."""
         return self._engine.execute(messages.ReadJobUsage(), request)
@@ -385,6 +389,7 @@ class RegistryService:
     # --- leases ---
 
     @verb(Role.OPERATOR)
+    @checks_caller
     def lease_grant(
         self, request: Request, *, ttl: float, single_use: bool = False, caller: Caller | None = None
     ) -> Awaitable[LeaseResult]:
@@ -395,12 +400,14 @@ class RegistryService:
         registry_request = messages.GrantLease(request.request_id, ttl, _resolve_caller(request, caller), single_use)
         return self._execute_on_lease(request, registry_request)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, routine=True)
+    @checks_caller
     def lease_renew(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[LeaseResult]:
         """Restart a lease's time to live. Only its owner and administrators may."""
         return self._execute_on_lease(request, messages.RenewLease(lease, _resolve_caller(request, caller)))
 
     @verb(Role.OPERATOR)
+    @checks_caller
     def lease_revoke(self, request: Request, *, lease: str, caller: Caller | None = None) -> Awaitable[RevokeResult]:
         """End a lease and delete its keys in one revision. Only its owner and administrators may."""
         return self._execute_on_lease(
@@ -408,19 +415,20 @@ class RegistryService:
         )
 
     @verb(Role.OPERATOR)
+    @checks_caller
     async def enqueue(self, request: Request, *, key: str, value: Any, lease: str) -> ListResult:
         """Write a key under a lease unless it exists, and then list the keys beside it, as a lock's contender does."""
         await self._put_one(request, Put(key, value, 0, lease))
         return await self.ls(request, prefix=key[: key.rfind("/") + 1])
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def lease_ttl(self, request: Request, *, lease: str) -> LeaseDetails:
         """Return a lease's time to live, its remaining seconds, its owner and its keys."""
         details = await self._engine.fetch(messages.ShowLease(lease), request, LeaseDetails)
         await self._permissions.check_lease_details(request, details)
         return replace(details, node_name=self._engine.names.get(details.node, UNSET))
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def leases(self, request: Request) -> list[LeaseSummary]:
         """List all leases, oldest first."""
         leases = await self._engine.fetch(messages.ListLeases(), request, list[LeaseSummary])
@@ -495,7 +503,7 @@ class RegistryService:
         """Apply a membership change forwarded by another node's registry."""
         return self._change_servers(request, change, server, forced)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine=True)
     def message(self, request: Request, *, body: bytes) -> bytes | None:
         """Deliver a protocol message from another node's registry."""
         if request.service != SERVICE:
@@ -520,7 +528,6 @@ async def main(context: ComponentContext) -> None:
         async with context.bus.serve(SERVICE, handlers) as service, asyncio.TaskGroup() as tasks:
             service.cluster_id = local.cluster_id
             service.max_concurrent = MAX_RUNNING_REQUESTS
-            service.checks_callers_of = APPLICATION_METHODS
             tasks.create_task(permissions.grants.follow())
             tasks.create_task(engine.run())
             tasks.create_task(lifecycle.run())

@@ -39,7 +39,7 @@ class ResourcesService(ResourceHandlers):
         self._settings = host.settings
         self._large_results = host.large_results
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True, routine="checks")
     async def findings(self) -> list[Finding]:
         """Check conditions, responses, orphans, class versions, actors and the rollout for `covey doctor`."""
         checks = (*self._host.finding_checks, self._cluster.actors.findings)
@@ -65,7 +65,7 @@ class ResourcesService(ResourceHandlers):
         classes |= {description.name: description for description in present}
         return [message for check in self._host.misfit_checks for message in await check(classes)]
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def declared_local(self, *, cls: str, known: str = "") -> AssignedResources:
         """Return this node's declared resources of a class as `{version, items}`, for the class's controller.
 

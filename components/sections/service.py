@@ -45,7 +45,7 @@ class PlannerService:
         """Follow up on committed changes, and return any warnings."""
         return await self._planner.applied(changes)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def dump(self) -> dict[str, dict[str, Any]]:
         """Return the sections as they would be written in a file."""
         return await self._planner.dump()

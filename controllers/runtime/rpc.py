@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.messages import Role
+from covey.bus.rpc.middleware import Message
 from covey.bus.rpc.services.service import Request, Seconds, verb
 from covey.config.secrets.known_secrets import scrub
 from covey.controllers.api.abilities import Preview, Previewable, Proposal, Restorable, SavePoint
@@ -91,6 +92,18 @@ MAX_FINDINGS = 100
 """Maximum findings per page, beyond the first for each class, attribute and code."""
 
 
+def _work[Function: Callable[..., Any]](function: Function) -> Function:
+    """Mark a method that asks for an action or a change. The others are supervision, which no middleware may refuse."""
+    function.__covey_work__ = True  # type: ignore[attr-defined]
+    return function
+
+
+def is_controller_work(message: Message) -> bool:
+    """Return whether a message is for a controller's method that middleware wraps."""
+    service, _, method = message.topic.rpartition(".")
+    return service.startswith("controller.") and hasattr(getattr(ControllerService, method, None), "__covey_work__")
+
+
 class ControllerService:
     """The RPC methods of one controller. If it could not be loaded, `reason` explains why."""
 
@@ -155,7 +168,7 @@ class ControllerService:
 
     # --- RPC methods ----------------------------------------------------------------------------------------
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def status(self) -> ControllerStatus:
         """Return the controller's state, classes and failure details."""
         classes = [description.name for description in self._bound.classes] if self._bound else []
@@ -165,12 +178,12 @@ class ControllerService:
         state = "failed" if reason else "running"
         return ControllerStatus(self.name, state, scrub(reason), detail, classes)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def classes(self) -> list[dict[str, Any]]:
         """Return the controller's class descriptions."""
         return [to_wire(description) for description in self._require_loaded()[0].classes]
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def revision(self, *, cls: str = "") -> str:
         """Return a digest of the code, secrets and description files with which the controller or `cls` was loaded."""
         if cls:
@@ -216,7 +229,7 @@ class ControllerService:
         await self._lifecycle.stop_actor_tasks()
         await self.acting.wait_until_idle()
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def discover(self, request: Request, *, paged: bool = False) -> DiscoveryPage:
         """Return the resources as `found: [{class, id, key, attributes}]`, with `findings` for discarded values.
 
@@ -256,7 +269,7 @@ class ControllerService:
             self._pages = pages
         return msgspec.structs.replace(next(pages), outstanding=outstanding or UNSET)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def next_page(self) -> DiscoveryPage:
         """Return the next page of the last paged discovery."""
         page = next(self._pages, None)
@@ -264,7 +277,7 @@ class ControllerService:
             raise Failed("discover: there is no further page")
         return page
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, long_poll=True)
     async def reports(self, *, wait: Seconds = 0.0) -> PushedReports:
         """Wait for pushed `reports: [{what, class, id, key, attributes}]`. `lost` calls for a discovery.
 
@@ -286,7 +299,7 @@ class ControllerService:
             reread=queue.take_task_change(),
         )
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, routine="checks")
     async def read(
         self,
         request: Request,
@@ -334,6 +347,7 @@ class ControllerService:
         return self._lifecycle.can_undefine(name)
 
     @verb(Role.COMPONENT)
+    @_work
     async def set(
         self,
         request: Request,
@@ -350,6 +364,7 @@ class ControllerService:
         return await self._apply_change(request, "set", description, resource, checked)
 
     @verb(Role.COMPONENT)
+    @_work
     async def define(
         self, request: Request, *, cls: str, key: dict[str, Any], values: dict[str, Any]
     ) -> ReportedAttributes:
@@ -360,6 +375,7 @@ class ControllerService:
         return await self._apply_change(request, "define", description, resource, checked)
 
     @verb(Role.COMPONENT)
+    @_work
     async def undefine(
         self, request: Request, *, cls: str, key: dict[str, Any], stored: dict[str, Any] | None = None
     ) -> ReportedAttributes:
@@ -452,6 +468,7 @@ class ControllerService:
         return [self._report_preview(description, outcome) for outcome in outcomes]
 
     @verb(Role.COMPONENT)
+    @_work
     async def action(
         self,
         request: Request,

@@ -12,8 +12,8 @@ from typing import Any
 import covey
 import msgspec
 import pytest
+from covey.bus.previous_release import changes_nothing
 from covey.bus.server.interface import call_broker
-from covey.bus.server.read_methods import changes_nothing
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.groups import call_groups
 from covey.components.interfaces.liveness import call_liveness

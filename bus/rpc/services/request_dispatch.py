@@ -16,7 +16,8 @@ from typing import Any
 
 import msgspec
 from covey.bus import codec
-from covey.bus.messages import ROUTINE_MARK, Envelope, Kind, Role
+from covey.bus.messages import Envelope, Kind, Role
+from covey.bus.routine import CHECKS, ROUTINE, WAITING
 from covey.bus.rpc.calls.batching import Outbox
 from covey.bus.rpc.calls.long_polls import LongPolls
 from covey.bus.rpc.calls.lost_sends import LostSends
@@ -57,7 +58,18 @@ from .handler_errors import (
 )
 from .handler_threads import HUNG_SECONDS, result_after
 from .progress import Progress
-from .service import Request, Requests, Service, Verb, current_cause, find_verb, request_factory, role_of
+from .service import (
+    Request,
+    Requests,
+    Service,
+    Verb,
+    check_caller,
+    current_cause,
+    find_verb,
+    request_factory,
+    role_of,
+    with_role_for,
+)
 from .waiting_requests import Position, Waiting, WaitingRequests, count_requests
 from .wrapped_handler import NotStarted, WrappedHandler, encode_result
 
@@ -70,7 +82,10 @@ _CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role
 """Each role's share of the concurrency limit, so that users cannot starve components."""
 
 REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
-LOOK = Role.LOOK
+LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
+
+_MARKED_CLASSES = frozenset({ROUTINE, WAITING, CHECKS})
+"""The traffic classes that responses carry, so that the broker of a caller on another node learns them."""
 
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
@@ -108,7 +123,7 @@ class RequestDispatcher:
         self._running: dict[int, _Running] = {}
         self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
         self._long_polls = LongPolls()
-        self._routine_topics: set[str] = set()  # Those of the routine methods that have been called.
+        self._marks: dict[str, str] = {}  # The marked traffic classes of the methods that have been called, by topic.
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._timeouts = TimeoutLog("handlers that ran out of time")
@@ -128,7 +143,10 @@ class RequestDispatcher:
                     return
                 raise NoService(f"service '{name}' has stopped")
             service.received_messages += 1
-            verb = find_verb(service, envelope, self.cluster_id, self._is_component)
+            verb = find_verb(service, envelope.topic)
+            if envelope.reading_role:
+                envelope = with_role_for(verb, envelope)
+            check_caller(service, verb, envelope, self.cluster_id, self._is_component)
             if envelope.role <= LOOK or service.limits_request_size:
                 _check_size(envelope, body)
             body = codec.unpack_body(body, envelope.compressed)
@@ -138,8 +156,8 @@ class RequestDispatcher:
         except CoveyError as error:
             self.reject(envelope, error)
             return
-        if verb.is_routine:
-            self._routine_topics.add(f"{name}.{verb.name}")
+        if verb.traffic_class in _MARKED_CLASSES and envelope.topic not in self._marks:
+            self._marks[f"{name}.{verb.name}"] = verb.traffic_class
         # Only async handlers have a limit, but the first request of a batch may show that its handler is one.
         limit = _concurrency_limit(service, envelope) if verb.is_async or envelope.count > 1 else 0
         make_request = request_factory(envelope) if verb.signature.takes_request else None
@@ -203,7 +221,7 @@ class RequestDispatcher:
     def remove_service(self, name: str) -> None:
         """Remove a service, cancel its running handlers and fail its requests."""
         del self.services[name]
-        self._routine_topics.clear()  # Another service may take the name.
+        self._marks.clear()  # Another service may take the name.
         for waiting in self._waiting.take_matching(lambda each: each.service.name == name):
             self._refuse(waiting.envelope, waiting.position, NoService(f"service '{name}' has stopped"))
         own = {number: running for number, running in self._running.items() if _service_of(running.envelope) == name}
@@ -310,6 +328,9 @@ class RequestDispatcher:
             uid=envelope.uid,
             role=role_of(envelope),
             is_stream=verb.is_stream,
+            is_read_only=verb.is_read_only,
+            is_routine=verb.traffic_class in (ROUTINE, WAITING),
+            is_long_poll=verb.is_long_poll,
         )
         wrapping = Wrapping(service.middleware, "incoming", message)
         try:
@@ -569,7 +590,9 @@ class RequestDispatcher:
         number = envelope.ids[index] if envelope.ids else 0
         causes = envelope.causes or ("",)
         cause = causes[index] if len(causes) > 1 else causes[0]
-        mark = ROUTINE_MARK if envelope.topic in self._routine_topics else ""
+        mark = self._marks.get(envelope.topic, "")
+        if mark == CHECKS and envelope.role != COMPONENT:  # A mark takes time, and this one says nothing about a user.
+            mark = ""
         # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
         self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause, mark)
 

@@ -18,6 +18,7 @@ import msgspec
 from covey.bus.annotations import evaluate_annotation, explaining_unresolved, list_class_members, read_parameters
 from covey.bus.codec import DECODE_ERRORS, check_body, split_items
 from covey.bus.messages import MAX_CONCURRENT_REQUESTS, Envelope, Role, split_address
+from covey.bus.routine import CHECKS, NEVER, PLAIN, ROUTINE, WAITING
 from covey.bus.rpc.header_context import NO_HEADERS, FrozenHeaders, context_without_headers
 from covey.bus.rpc.middleware import Middleware
 from covey.bus.streams import START_SUFFIX
@@ -76,12 +77,16 @@ def verb[Function: Callable[..., Any]](
     anywhere: bool = False,
     together: type[msgspec.Struct] | None = None,
     long_poll: bool = False,
-    routine: bool = False,
+    routine: bool | Literal["checks", "never"] = False,
+    read_only: bool = False,
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
     An application counts as an operator for the services in its `calls` and `services`. `Role.LOOK` admits every local
     user of every node, so give it only to methods that change nothing and return no data of users.
+
+    A `read_only` method changes nothing, whatever its arguments. A read-only connection calls it with its user's role,
+    and any other method with `Role.LOOK`.
 
     Arguments are passed by name; a parameter named `request` receives the `Request`, unless it is annotated with
     another type. If it is keyword-only, it must have no default, and the method no `**kwargs`.
@@ -90,11 +95,16 @@ def verb[Function: Callable[..., Any]](
     a list with a result or `CoveyError` for each, or an awaitable of that list.
 
     A `long_poll` only waits. Such requests have limits of their own, beyond which an older one fails with Overloaded,
-    and their callers can cancel them even in a component.
+    and their callers can cancel them even in a component. They are routine, and latency reports leave them out.
 
     A `routine` method is called all the time, as a health check is. Unless they fail, its calls are hidden in
-    `covey tap`, `covey top` and the console, and displace no others from the flight recorder.
+    `covey tap`, `covey top` and the console, and displace no others from the flight recorder. With "checks", that
+    also holds for the calls that covey's own components cause. With "never", it does not even hold within `polling`.
     """
+    if isinstance(routine, str) and routine not in (CHECKS, NEVER):
+        raise UsageError(f'routine must be True, False, "checks" or "never", not {routine!r}')
+    if not isinstance(read_only, bool):  # Any text would count as true, and give rights away.
+        raise UsageError(f"read_only must be True or False, not {read_only!r}")
 
     def mark(function: Function) -> Function:
         function.__covey_role__ = role  # type: ignore[attr-defined]
@@ -102,9 +112,16 @@ def verb[Function: Callable[..., Any]](
         function.__covey_together__ = together  # type: ignore[attr-defined]
         function.__covey_long_poll__ = long_poll  # type: ignore[attr-defined]
         function.__covey_routine__ = routine  # type: ignore[attr-defined]
+        function.__covey_read_only__ = read_only  # type: ignore[attr-defined]
         return function
 
     return mark
+
+
+def checks_caller[Function: Callable[..., Any]](function: Function) -> Function:
+    """Mark a `@verb` method that admits callers below its role, because its handler decides what those may do."""
+    function.__covey_checks_caller__ = True  # type: ignore[attr-defined]
+    return function
 
 
 class Requests[Arguments: msgspec.Struct]:
@@ -242,6 +259,14 @@ _is_async = lru_cache(MAX_CACHED_METHODS)(inspect.iscoroutinefunction)
 """Used only for methods, which all instances of a class share."""
 
 
+def _choose_traffic_class(routine: bool | str, is_long_poll: bool) -> str:
+    if is_long_poll:
+        return WAITING
+    if isinstance(routine, str):
+        return routine
+    return ROUTINE if routine else PLAIN
+
+
 class Verb:
     """A registered method. Its signature is analysed on first use, to keep startup fast."""
 
@@ -251,7 +276,9 @@ class Verb:
         self.anywhere = _get_mark(function, "__covey_anywhere__", False) or name in ("ping", "describe")
         self.handles_batches = _get_mark(function, "__covey_together__", None) is not None
         self.is_long_poll = _get_mark(function, "__covey_long_poll__", False) and not self.handles_batches
-        self.is_routine = _get_mark(function, "__covey_routine__", False)
+        self.is_read_only = _get_mark(function, "__covey_read_only__", False)
+        self.checks_caller = _get_mark(function, "__covey_checks_caller__", False)
+        self.traffic_class = _choose_traffic_class(_get_mark(function, "__covey_routine__", False), self.is_long_poll)
         self.runs_to_end = False  # Whether it runs on after its caller has given up, although it is async.
         self.function = function
         method = getattr(function, "__func__", None)
@@ -458,8 +485,6 @@ class Service:
         """The cluster that the service belongs to, if it can differ from the node's."""
         self.on_denied: Callable[[Envelope, str], None] | None = None
         """Called with the envelope and method name of each denied request."""
-        self.checks_callers_of: Container[str] = ()
-        """The methods that admit callers below their role, because their handlers decide what those may do."""
         self.middleware: tuple[Middleware, ...] = ()
         self.max_concurrent = MAX_CONCURRENT_REQUESTS
         self.limits_request_size = False
@@ -473,6 +498,8 @@ class Service:
         own = {key: method for key, method in self.verbs.items() if method.function not in (self.ping, self.describe)}
         self.built_in_verbs = self.verbs.keys() - own.keys()
         """The methods that covey provides. Others poll them, so middleware does not wrap them."""
+        if "describe" in self.built_in_verbs:
+            self.verbs["describe"].is_read_only = True
         is_serial = isinstance(verbs, Offloaded) and verbs.one_thread
         has_one_thread = is_serial and not any(method.is_async for method in own.values())
         self.concurrency = concurrency or (1 if has_one_thread else None)
@@ -503,6 +530,11 @@ class Service:
         """Whether it takes no new requests."""
         return self.drain_deadline is not None
 
+    @property
+    def traffic_classes(self) -> dict[str, str]:
+        """The traffic classes that are not plain, by method."""
+        return {name: method.traffic_class for name, method in self.verbs.items() if method.traffic_class != PLAIN}
+
     @cached_property
     def secret_arguments(self) -> dict[str, tuple[str, ...]]:
         """The arguments that are annotated with a secret type of pydantic's, by the topic of their method."""
@@ -523,33 +555,39 @@ class Service:
         return [self._describe_method(method, request) for method in self.verbs.values()]
 
     def _describe_method(self, method: Verb, request: Request | None) -> dict[str, Any]:
-        if request and not self._admits(request.role, method):  # A default value, for example, may be a password.
+        # A default value, for example, may be a password.
+        if request and request.role < method.role and not method.checks_caller:
             return {"verb": method.name, "summary": "", "role": method.role.name.lower(), "arguments": {}, "result": {}}
         if method.name not in self._descriptions:  # It takes 2 ms for each method, and any user may call it.
             self._descriptions[method.name] = method.describe()
         return self._descriptions[method.name]
 
-    def _admits(self, role: int, method: Verb) -> bool:
-        return role >= method.role or method.name in self.checks_callers_of
+
+def find_verb(service: Service, topic: str) -> Verb:
+    """Return the method of a topic; raises NoVerb, or UsageError for the wrong kind of request."""
+    return service._verbs_by_topic.get(topic) or _find_verb_by_name(service, topic)
 
 
-def find_verb(service: Service, envelope: Envelope, cluster_id: str = "", is_component: bool = False) -> Verb:
-    """Return the requested method; raises NoVerb, Denied, WrongCluster. `cluster_id` is the local node's."""
-    method = service._verbs_by_topic.get(envelope.topic)
-    if method is None:
-        method = _find_verb_by_name(service, envelope.topic)
-    if not service._admits(envelope.role, method):
+def with_role_for(method: Verb, request: Envelope) -> Envelope:
+    """Return a read-only connection's request with the role that it has for a method."""
+    return msgspec.structs.replace(request, role=request.reading_role if method.is_read_only else Role.LOOK)
+
+
+def check_caller(service: Service, method: Verb, envelope: Envelope, cluster_id: str, is_component: bool) -> None:
+    """Raise Denied or WrongCluster unless a request may reach a method. `cluster_id` is the local node's."""
+    if envelope.role < method.role and not method.checks_caller:
         if service.on_denied:
             service.on_denied(envelope, method.name)
         required, actual = method.role.name.lower(), role_of(envelope).name.lower()
         hint = "" if method.role is Role.COMPONENT else f"list the user in `security.roles.{required}` of the node file"
         if method.role is Role.OPERATOR and not is_component:
             hint = f"add '{service.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+        if envelope.reading_role >= method.role:
+            hint = "this connection is read-only, and the method is not declared with `@covey.verb(read_only=True)`"
         raise Denied(f"'{service.name}.{method.name}' needs the role {required}, you have {actual}", hint)
     own_cluster = service.cluster_id or cluster_id
     if own_cluster and envelope.cluster not in ("", own_cluster) and not method.anywhere:
         raise WrongCluster(f"this node is in cluster {own_cluster}, the request is for {envelope.cluster}")
-    return method
 
 
 def _find_verb_by_name(service: Service, topic: str) -> Verb:

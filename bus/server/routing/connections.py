@@ -132,6 +132,9 @@ class Connections:
     def _set_services(self, client: LocalClient, hello: Hello) -> list[Output]:
         if client.is_suspended_on(self._directory.node):
             hello = Hello()
+        if hello.services:
+            declared = hello.traffic_classes or {}
+            self._exchange.traffic_classes.declare({name: declared.get(name, {}) for name in hello.services})
         return self._exchange.set_services(client, hello, self._exchange.clock()) + self._announce_capacities()
 
     def _announce_capacities(self) -> list[Output]:

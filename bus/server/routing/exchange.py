@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from covey.bus import codec
+from covey.bus.capture.traffic_classes import TrafficClasses
 from covey.bus.messages import (
     CANCEL,
     CANCEL_METHOD,
@@ -54,7 +55,10 @@ class Exchange:
         self.latencies = Latencies(directory.is_provided)
         self.failures = Failures(counters, directory, self.pending, self.latencies)
         self.requests = Requests(counters, directory, self.pending, self.failures, grants)
-        self.responses = Responses(counters, self.pending, self.requests, self.failures, self.latencies)
+        self.traffic_classes = TrafficClasses(directory.is_reserved_topic)
+        self.responses = Responses(
+            counters, self.pending, self.requests, self.failures, self.latencies, self.traffic_classes
+        )
         self.locator = self.requests.locator
         self.pools = self.requests.pools
         self.responsiveness = Responsiveness()

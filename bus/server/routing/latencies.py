@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from covey.bus.routine import WAITING
 from covey.bus.server.interface import LatencyHistogram, Side
 from covey.bus.streams import PROVIDER_PREFIX, START_SUFFIX, is_stream
 from covey.bus.transport.counted_names import CountedNames
@@ -95,8 +96,10 @@ class Latencies:
             self._baselines.append({})
             self._clear_cache()
 
-    def state(self, side: Side = "both", routine: Mapping[str, int] | None = None) -> dict[str, LatencyHistogram]:
-        """Return the histograms by topic, with these counts of `routine` responses."""
+    def state(
+        self, side: Side = "both", routine: Mapping[str, int] | None = None, classes: Mapping[str, str] | None = None
+    ) -> dict[str, LatencyHistogram]:
+        """Return the histograms by topic, with these counts of `routine` responses and these traffic `classes`."""
         state = {}
         for topic, by_route in sorted(self._topics.items()):
             if parts := [by_route[route] for route in _ROUTES[side] if route in by_route]:
@@ -106,6 +109,7 @@ class Latencies:
                     steps=_sum_buckets(part.buckets for part in parts),
                     recent_steps=_sum_buckets(map(self._recent_buckets, parts)),
                     routine=UNSET if routine is None else routine.get(topic, 0),
+                    long_poll=UNSET if classes is None else classes.get(topic) == WAITING,
                 )
         return state
 

@@ -107,6 +107,8 @@ class Requests:
             role = role or self._grants.role_of_call(origin, destination, envelope.topic)  # The read-only role is 0.
             if envelope.headers:
                 check_received_headers(envelope.headers)
+            may_be_marked = origin.read_only or envelope.reading_role
+            reading_role = self._grants.reading_role_of_call(origin, envelope) if may_be_marked else 0
             routes = directory.peer_routes if isinstance(origin, InboundPeer) else directory.routes
             target = assigned or routes.get(destination)
             # A cached route is keyed by destination alone. It does not show that the topic is too long, or that a bulk
@@ -155,6 +157,7 @@ class Requests:
                     0,  # earlier
                     0,  # at
                     envelope.headers,
+                    reading_role,
                 )
             )
             if window is not None and (

@@ -10,9 +10,9 @@ from itertools import zip_longest
 from typing import Any
 
 from covey.bus import codec
+from covey.bus.capture.traffic_classes import TrafficClasses
 from covey.bus.messages import (
     FIRST_RECEIPT_ID,
-    ROUTINE_MARK,
     Envelope,
     ErrorBody,
     ItemVariant,
@@ -39,7 +39,7 @@ from covey.errors import (
 from .client_queues import admit_response
 from .failures import Failures
 from .held_responses import HeldResponses
-from .latencies import MAX_TOPICS, Latencies
+from .latencies import Latencies
 from .pending import PendingRequests
 from .requests import Requests
 
@@ -63,10 +63,10 @@ class Responses:
         requests: Requests,
         failures: Failures,
         latencies: Latencies,
+        traffic_classes: TrafficClasses,
     ) -> None:
         self.held = HeldResponses(failures.replace_dropped_reply)
-        self.routine_topics: set[str] = set()
-        """The methods whose latest reply had the `ROUTINE_MARK`. The caller's broker thus learns them too."""
+        self._traffic_classes = traffic_classes
         self._counters = counters
         self._pending = pending
         self._locator = requests.locator
@@ -123,8 +123,8 @@ class Responses:
             self._counters["replies"] += count
             return self._locator.handle_probe_responses(envelope, body, now)
 
-        if envelope.request_ids or pending.topic in self.routine_topics:
-            self._learn_routine_topics(envelope, entries)
+        if envelope.request_ids or pending.topic in self._traffic_classes.of_programs:
+            self._learn_traffic_classes(envelope, entries)
         if envelope.abouts or (count > 1 and len({entry.topic for entry in set(entries) if entry}) > 1):
             variants, variant_indexes = self._describe_mixed_batch(envelope, [entry for entry in entries if entry], now)
             topic = mixed_topic(pending.topic)
@@ -139,17 +139,15 @@ class Responses:
             self._count_errors(envelope, body)
         return outputs
 
-    def _learn_routine_topics(self, envelope: Envelope, entries: list[Pending | None]) -> None:
-        """Note which of these calls' methods are routine. A service can say so only of its own."""
+    def _learn_traffic_classes(self, envelope: Envelope, entries: list[Pending | None]) -> None:
+        """Note the traffic classes of these calls' methods. A service can declare only its own."""
         for pending, mark in zip_longest(entries, envelope.request_ids):
             if pending is None or not pending.topic.startswith(f"{pending.destination.partition('@')[0]}."):
                 continue
-            if mark == ROUTINE_MARK:
-                if len(self.routine_topics) >= MAX_TOPICS:
-                    self.routine_topics.pop()
-                self.routine_topics.add(pending.topic)
+            if mark:
+                self._traffic_classes.learn(pending.topic, mark)
             elif envelope.kind is REPLY:  # An error may come from a broker, or precede the choice of a method.
-                self.routine_topics.discard(pending.topic)
+                self._traffic_classes.learn_unmarked(pending.topic)
 
     def _send(
         self,

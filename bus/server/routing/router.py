@@ -177,7 +177,7 @@ class Router:
         return self._handle_client_control(client, envelope, body)
 
     def _forward_separately(self, client: LocalClient, batch: Envelope, body: Any, now: float) -> list[Output]:
-        """Route each request of a read-only client's mixed batch alone, because its role depends on its method."""
+        """Route each request of a read-only client's mixed batch alone: for 0.10.0, its role depends on its method."""
         try:
             requests = list(codec.split_message(batch, body))
         except Malformed as error:

@@ -13,11 +13,11 @@ from functools import partial, reduce
 from typing import NamedTuple
 
 from covey.bus.capture.tap import FIELDS
+from covey.bus.routine import COMPONENTS
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.processes import Processes
 from covey.config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
 from covey.config.expressions.predicate import compile_predicate
-from covey.config.utilities.routine import COMPONENTS
 from covey.errors import BadExpression
 
 from .criteria import ADDRESS_FIELDS, NameTest

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 
 from covey.bus.capture.tap import FIELDS
+from covey.bus.routine import BUILT_IN
 from covey.config.expressions.expression import (
     Binary,
     Call,
@@ -19,7 +20,6 @@ from covey.config.expressions.expression import (
 )
 from covey.config.expressions.predicate import FieldType, Predicate, compile_predicate
 from covey.config.hints.suggestions import closest_match
-from covey.config.utilities.routine import BUILT_IN
 from covey.errors import BadExpression
 
 BODY = "body"

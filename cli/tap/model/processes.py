@@ -8,7 +8,7 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING
 
-from covey.config.utilities.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
+from covey.bus.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
 
 from .recent import Recent
 

@@ -1,17 +1,17 @@
-"""Hiding routine traffic in `tap`, `top` and the console. `config/utilities/routine.py` defines it."""
+"""Hiding routine traffic in `tap`, `top` and the console. `bus/routine.py` defines it."""
 
 import sys
 from typing import TYPE_CHECKING
 
 import click
-from covey.config.utilities.routine import is_expected_error, is_long_poll
+from covey.bus.routine import WAITING, is_expected_error
 
 if TYPE_CHECKING:
     from covey.bus.capture.record import Record
     from covey.cli.core.output import Stream
 
 long_polls_option = click.option(
-    "--long-polls", is_flag=True, help="Include covey's own methods that wait for changes, such as registry.watch."
+    "--long-polls", is_flag=True, help="Include the methods that wait for changes, such as registry.watch."
 )
 
 routine_option = click.option(
@@ -21,16 +21,16 @@ routine_option = click.option(
 )
 
 
-def is_open_ended(topic: str) -> bool:
-    """Whether the duration of a topic's calls says nothing about speed, as for long polls and streams."""
+def is_open_ended(record: Record) -> bool:
+    """Whether the duration of a message's call says nothing about speed, as for long polls and streams."""
     from covey.bus.streams import is_stream  # It imports msgspec, which `--help` must not wait for.
 
-    return is_long_poll(topic) or is_stream(topic)
+    return record.traffic_class == WAITING or is_stream(record.topic)
 
 
 def is_expected(record: Record) -> bool:
     """Whether a message is an error that reports no fault."""
-    return is_expected_error(record.topic, (record.read_error() or {}).get("code"))
+    return is_expected_error(record.topic, record.traffic_class, (record.read_error() or {}).get("code"))
 
 
 def is_routine(record: Record) -> bool:

@@ -11,10 +11,10 @@ from typing import Any
 
 from covey.bus.capture.record import Record
 from covey.bus.capture.trace_selector import w3c_trace_id
+from covey.bus.routine import JOB_TRACE_PREFIX, POLL_PREFIX
 from covey.bus.text.trace_ids import is_short_trace_id, short_trace_id
 from covey.components.interfaces.queue import SERVICE
 from covey.config.expressions.expression import quote
-from covey.config.utilities.routine import JOB_TRACE_PREFIX, POLL_PREFIX
 
 from .calls import Call, Calls
 from .jobs import JOB_TOPICS, Jobs, JobStep

@@ -134,7 +134,11 @@ def subtract_histograms(after: Histograms, before: Histograms) -> Histograms:
             new -= old
         steps = [(step, count) for step, count in new.items() if isinstance(step, int)]
         gained[topic] = LatencyHistogram(
-            errors=new["errors"], unanswered=new["unanswered"], steps=steps, routine=new["routine"]
+            errors=new["errors"],
+            unanswered=new["unanswered"],
+            steps=steps,
+            routine=new["routine"],
+            long_poll=after[topic].long_poll,
         )
     return gained
 

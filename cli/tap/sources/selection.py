@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from covey.bus.capture.record import CapturedMessage, Record
 from covey.bus.capture.tap import MAX_AWAITED_REQUESTS, Matcher, TapOptions, is_sampled_out
+from covey.bus.routine import JOB_TRACE_PREFIX
 from covey.cli.tap.filtering.broker_filter import BrokerFilter
 from covey.cli.tap.filtering.criteria import Criteria
 from covey.cli.tap.filtering.filters import fields_of, reads_payload
@@ -23,7 +24,6 @@ from covey.cli.tap.model.shown_names import ShownNames
 from covey.cli.tap.views.summary import Summary
 from covey.cli.tap.views.view import View
 from covey.config.expressions.expression import parse
-from covey.config.utilities.routine import JOB_TRACE_PREFIX
 
 LIVE_HOLD_SECONDS = 1.0
 """How long a live tap holds messages. It fetches the broker's status meanwhile."""

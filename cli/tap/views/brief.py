@@ -52,7 +52,7 @@ class BriefView(View):
 
     def show(self, entry: Entry) -> None:
         """Print an entry that the filter has passed."""
-        if not self.full and (entry.job or not self.hides_topic(entry.call.request.topic)):
+        if not self.full and (entry.job or not any(map(self.hides_call, entry.call.messages))):
             self.output.print(entry)
 
     def gap(self, gap: Gap) -> None:

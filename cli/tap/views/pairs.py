@@ -28,9 +28,13 @@ class PairView(View):
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
-        if self.hides_topic(record.topic):
+        if self.hides_call(record):
             self.account_for(record)
             self._hidden_count += record.kind == "request"
+            # A broker may have learnt only from this response that the method is a long poll.
+            if request := self._pending_requests.pop(request_key(record), None):
+                self.account_for(request)
+                self._hidden_count += 1
             return
         if record.kind == "request":
             self._pending_requests[request_key(record)] = record

@@ -104,8 +104,8 @@ class View:
         self._start_times: dict[str, float] = {}  # By node, when its flight recorder began.
         self.hides_routine = False
         self.slower = 0.0
-        """A view of calls leaves out those that took fewer seconds, and the topics for which `hides_topic` is true."""
-        self.hides_topic: Callable[[str], bool] = lambda topic: False
+        """A view of calls leaves out those that took fewer seconds, and those for which `hides_call` is true."""
+        self.hides_call: Callable[[Record], bool] = lambda record: False
         self.window = Window()
         self.is_live = False
         self.home_node = 0

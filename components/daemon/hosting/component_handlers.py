@@ -37,7 +37,7 @@ class ComponentHandlers:
         self._plugins = plugins
         self._host = host
 
-    @verb(Role.LOOK, anywhere=True)
+    @verb(Role.LOOK, anywhere=True, read_only=True, routine="checks")
     def local(self, request: Request, *, since: str = "") -> Local:
         """Return this node's local configuration; with `since`, a `nodes_version`, only the nodes that changed.
 
@@ -120,17 +120,17 @@ class ComponentHandlers:
         """Return whether the components are being stopped only because the node was removed from the view."""
         return self._daemon.machine.is_rejoining
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def stop_extensions(self) -> dict[str, float]:
         """Return the seconds left to each plugin component that has extended its stop."""
         return self._daemon.stop_extensions.remaining()
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, long_poll=True)
     async def life(self, *, component: str, boot_id: str) -> str:
         """Long-poll with a process's current boot id ("" if idle) for the boot id it should run under."""
         return await self._daemon.runs.poll(component, boot_id)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, long_poll=True)
     async def function_wait(self, *, function: str, component: str, wait: float) -> FunctionState:
         """Wait up to `wait` seconds for a function to be ready."""
         if function not in self._daemon.open_functions and function not in (known := self._host.graphs().functions):
@@ -159,7 +159,7 @@ class ComponentHandlers:
         about = {name: value for name, value in about.items() if name not in ("who", "what", "outcome", "uid")}
         await self._local_node.audit(who, what, outcome, uid if uid >= 0 else None, **about)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def components(self, request: Request) -> ComponentOverview:
         """Return the dependency graphs, the start order and the state of each component."""
         machine = self._daemon.machine
@@ -175,7 +175,7 @@ class ComponentHandlers:
             crashed=crashed if may_see_data(request) else dict.fromkeys(crashed, WITHHELD),
         )
 
-    @verb(Role.LOOK, long_poll=True)
+    @verb(Role.LOOK, long_poll=True, read_only=True)
     async def components_settled(self, *, wait: float) -> None:
         """Wait up to `wait` seconds (at most 60) until no plugin component is loading, starting or stopping."""
         await self._host.settled(clamp_wait(wait, 60.0))
@@ -189,13 +189,13 @@ class ComponentHandlers:
         self._host.wake(name)
         await self._host.settled(wait / 2, [name])
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def plugins(self, request: Request) -> list[PluginRow]:
         """Return every plugin with its state. The reasons need the role operator."""
         rows = self._plugins.list_rows(self._daemon.crashed, self._daemon.machine.running)
         return rows if may_see_data(request) else [row.without_reason() for row in rows]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     def plugin_why(self, *, name: str) -> ExplainedPlugin:
         """Return a plugin's state and load history."""
         return self._plugins.explain(name, self._daemon.crashed, self._daemon.machine.running)

@@ -28,18 +28,18 @@ class FeatureHandlers:
         self._local_node = rpc.local_node
         self._daemon = rpc.daemon
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     def version(self) -> str:
         """Return the version of covey that this node is running."""
         return __version__
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def features(self) -> list[str]:
         """Return the features that this node's components declare."""
         await self._host.loaded(LOAD_WAIT_SECONDS)
         return self.declared_features()
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def contributions(self) -> list[Contributions]:
         """Return the features, finding codes and public settings of each component."""
         await self._host.loaded(LOAD_WAIT_SECONDS)

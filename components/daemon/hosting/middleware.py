@@ -21,7 +21,6 @@ from covey.plugins.middleware import InstalledMiddleware, resolve_middleware
 
 LOAD_TIMEOUT_SECONDS = 20.0
 
-_CONTROLLER_WORK = ("action", "define", "set", "undefine")
 _COMPONENT_SUPERVISION = (
     "dcm.component_assignment",
     "dcm.component_raised",
@@ -34,12 +33,7 @@ _COMPONENT_SUPERVISION = (
     "dcm.ready",
     "dcm.step",
 )
-
-
-def is_controller_work(message: Message) -> bool:
-    """Return whether a message asks a controller for an action or a change."""
-    service, _, method = message.topic.rpartition(".")
-    return service.startswith("controller.") and method in _CONTROLLER_WORK
+"""The calls that covey makes for a component. Its middleware runs before they are sent, so no provider can tell."""
 
 
 def is_component_work(message: Message) -> bool:

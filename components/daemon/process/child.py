@@ -29,7 +29,7 @@ from covey.bus.server.broker_service import run_broker
 from covey.bus.transport.credentials_check import check_peer_credentials
 from covey.bus.transport.keys import load_keys
 from covey.components.client.connection import Connection
-from covey.components.daemon.hosting.middleware import attach_middleware, is_controller_work
+from covey.components.daemon.hosting.middleware import attach_middleware
 from covey.components.daemon.hosting.runner import run_plugin
 from covey.components.dcm.join_token import TOKEN_PATTERN
 from covey.components.dcm.lifecycle.component_runs import POLL_GRACE_SECONDS, POLL_SECONDS
@@ -291,6 +291,7 @@ async def _run_controllers(context: ComponentContext, plugins: PluginManager, na
     If `name` is "", run the built-in controllers, which get no middleware.
     `alone` means that this process runs nothing else.
     """
+    from covey.controllers.runtime.rpc import is_controller_work
     from covey.controllers.runtime.runner import run_controllers
 
     recent_crashes = 0

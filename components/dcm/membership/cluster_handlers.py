@@ -31,7 +31,7 @@ class ClusterHandlers:
         self._stopped_cluster = stopped_cluster
         self._background = Background()
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     def cluster_ls(self) -> list[ListedCluster]:
         """Return the clusters this node is defined to, marking the current and the target cluster."""
         clusters = self._local_node.clusters

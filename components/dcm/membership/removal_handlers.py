@@ -39,7 +39,7 @@ class RemovalHandlers:
         self._definer = definer
         self._watcher = watcher
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def node_uses(self, *, number: int) -> NodeUses:
         """Return what an undefine of a node would leave behind. Nothing is changed."""
         self._rpc.require_online("check the uses of a node")

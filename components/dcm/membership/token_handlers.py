@@ -116,7 +116,7 @@ class TrustHandlers:
         name, endpoints = self._local_node.name, self._local_node.host.endpoints()
         return PreparedNode(token.text(), token.id, format_time(token.expires, "seconds"), token.key, name, endpoints)
 
-    @verb(Role.ADMIN)
+    @verb(Role.ADMIN, read_only=True)
     async def node_tokens(self) -> TokenList:
         """Return this node's join tokens, without secrets, and the rejection counts by reason."""
         return TokenList(self._tokens.describe_all(), dict(sorted(self._definer.counters.items())))

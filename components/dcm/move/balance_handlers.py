@@ -34,7 +34,7 @@ class BalanceHandlers:
 
     # --- called on the node, in whichever cluster it is ---------------------------------------------------------
 
-    @verb(Role.LOOK, anywhere=True)
+    @verb(Role.LOOK, anywhere=True, routine="checks")
     async def whereabouts(self, request: Request, *, cluster_id: str) -> Whereabouts:
         """Report this node's current cluster to a member of one of its clusters."""
         await self._rpc.require_peer(request, cluster_id)
@@ -82,7 +82,7 @@ class BalanceHandlers:
 
     # --- called on a member ------------------------------------------------------------------------------------
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def cluster_places(self, *, numbers: list[int]) -> list[NodePlacement]:
         """Return the current cluster, state and move progress of the given nodes."""
         replica = self._local_node.require_replica()

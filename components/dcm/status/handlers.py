@@ -28,18 +28,18 @@ class StatusHandlers:
         self.other_clusters = OtherClusters(rpc)
         self.absences = AbsenceMonitor(rpc.local_node, self._read_status, self.other_clusters.renew_departure)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def cluster_status(self) -> ClusterStatus:
         """Return the cluster as this node sees it. Does not wait for a node outside the view."""
         status = self.absences.mark_down(await self._read_status())
         return await self.absences.mark_other_clusters(status)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def node_ls(self) -> list[NodeStatus]:
         """Return the nodes of the cluster with their states."""
         return (await self.cluster_status()).nodes
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def node_assess(self, request: Request, *, maintain: bool = False) -> list[NodeAssessment]:
         """Find out now why nodes are missing, which also renews `health` in the status. Raises NoQuorum.
 

@@ -42,7 +42,7 @@ class BackupService:
                         self._writers[name] = Writer(self._context, name, schedule, self._clock)
                         running[name] = tasks.create_task(self._writers[name].run())
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True)
     async def ls(self, request: covey.Request) -> list[ScheduleReport]:
         """Return each schedule with the age of its newest verified backup, and what each of its writers has.
 
@@ -67,12 +67,12 @@ class BackupService:
         reports = await asyncio.gather(*map(collect, await bus.registry.ls(SCHEDULES_PREFIX)))
         return reports if may_see_data(request) else [_status_of(report) for report in reports]
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def findings(self, request: covey.Request) -> list[covey.Finding]:
         """Return the findings for `covey doctor`."""
         return [finding for report in await self.ls(request) for finding in check_schedule(report)]
 
-    @covey.verb(covey.Role.COMPONENT)
+    @covey.verb(covey.Role.COMPONENT, routine="checks")
     async def report(self, *, name: str, directory: str) -> NodeReport:
         """Return what this node has for a schedule."""
         writer, local = self._writers.get(name), self._context.local

@@ -223,14 +223,14 @@ class ClusterFileHandlers:
         applied = msgspec.structs.replace(applied, warnings=[*rollback.warnings, *(applied.warnings or ()), *skipped])
         return RolledBack(**msgspec.structs.asdict(applied), version=version)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def cluster_halted_steps(self) -> list[NodeChange]:
         """Return a row, as in a plan, for each deletion or restore of a resource that awaits a decision."""
         from covey.components.management.declared.apply.halted_plan import read_halts
 
         return [halt.as_row() for halt in await read_halts(self._bus)]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def cluster_dump(self, *, version: int | None = None, owner: str | None = None) -> dict[str, Any]:
         """Return the settings, or a version of them, as the data of a cluster file. `owner` limits it to its entries.
 

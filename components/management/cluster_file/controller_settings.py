@@ -114,7 +114,7 @@ class ControllerSettingsHandlers:
             if self._switch_error:
                 await retry.wait()
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True, routine="checks")
     def settings_status(self) -> SettingsStatus:
         """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
         entries = self._settings.cluster_controllers
@@ -158,7 +158,7 @@ class ControllerSettingsHandlers:
         await self.controllers_wait(digest=digest_of(entries), names=[])
         await self._reload.controller_warnings(self._last_switched)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def controller_is_current(self, *, name: str) -> bool:
         """Return whether this node has finished switching a controller to the settings that the registry has now."""
         entry, _ = await read_value(self._local_node.bus, CONTROLLERS_PREFIX + name)

@@ -55,7 +55,7 @@ class DeclaredHandlers:
     _contents: ContentStore
     _section: DeclarationSection
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def declared(
         self, request: Request, *, fresh: bool = False, wait: Seconds = 5.0, actor: str = ""
     ) -> DeclaredStatus:
@@ -73,7 +73,7 @@ class DeclaredHandlers:
             status = await self._declared.status(fresh, clamp_wait(wait, MAX_POLL_SECONDS))
         return status if may_see_data(request) else _differences_without_messages(status)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def declaration(self, *, cls: str, resource: str) -> DeclaredValues | None:
         """Return `{name, values, difference}` for the id of a resource on this node, or None if it is not declared."""
         return await self._declared.for_class(cls).describe(cls, resource)
@@ -86,7 +86,7 @@ class DeclaredHandlers:
         """
         return await self._declared.own.rollouts.plan_after_hold(names, nodes)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def rollout_status(self, request: Request) -> RolloutStatus:
         """Describe the last rollout of declarations: `{state, id, started, revision, declarations, nodes, message}`.
 
@@ -95,7 +95,7 @@ class DeclaredHandlers:
         status = await self._declared.own.rollouts.status()
         return status if may_see_data(request) else _rollout_without_messages(status)
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def rollout_findings(self) -> list[Finding]:
         """Return the health findings about the rollout, and about `nodes` in cluster-scoped declarations.
 
@@ -154,14 +154,14 @@ class DeclaredHandlers:
         """Compare this node's declared resources with a new discovery, and retry failed changes now."""
         self._declared.start_over()
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def content(self, request: Request, *, reference: str) -> bytes:
         """Return the bytes of a declared value `sha256:HEX` of `type: content`."""
         if request.role >= Role.COMPONENT:  # A controller also validates the contents that are only staged.
             return await self._contents.read(reference)
         return await read_content(self._bus, reference)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def content_missing(self, *, references: list[str]) -> list[str]:
         """Return those of the contents that must be staged before a plan or an apply can use them."""
         return await self._contents.missing(references)

@@ -35,7 +35,7 @@ class ActionHandlers:
     _changes: ChangeRouter
     _settings: Settings
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def actions(self, *, cls: str = "", of_node: int | None = None, limit: Limit = 20) -> ActionListing:
         """List the unfinished actions of all nodes and the last `limit` finished ones: `items` and `warnings`.
 
@@ -45,7 +45,7 @@ class ActionHandlers:
         items, warnings = await self._collect_runs(of_node, lambda peer: peer.actions_local(cls=cls, limit=limit))
         return ActionListing(select_recent(items, limit), warnings)
 
-    @verb(Role.OPERATOR, long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True, read_only=True)
     async def action_wait(self, *, run: str, after: int | None = None, wait: Seconds = 5.0) -> ActionRun:
         """Wait up to `wait` seconds for an action to end, and return its item with the progress `reports`.
 

@@ -100,7 +100,7 @@ class ResourceHandlers(ActionHandlers):
     _large_results: LargeResults
     _candidacies: Candidacies
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def classes(self) -> ClassListing:
         """List the classes of the cluster: `items` of `{class, version, controller, nodes}`, and `warnings`.
 
@@ -110,6 +110,7 @@ class ResourceHandlers(ActionHandlers):
         items = sorted([*result.items, *await self._health_classes.classes()], key=lambda item: item.cls)
         return msgspec.structs.replace(result, items=items)
 
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def describe_class(
         self, request: Request, *, cls: str, here: bool = False, of_node: int | None = None
     ) -> ClassDetails:
@@ -127,7 +128,7 @@ class ResourceHandlers(ActionHandlers):
         nodes = self._cluster.variants.require_nodes(cls)
         return ClassDetails(**msgspec.structs.asdict(await self._cluster.variants.describe(cls, of_node)), nodes=nodes)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def ls(
         self, *, cls: str, of_node: int | None = None, fresh: bool = False, select: str = "", gone: bool = False
     ) -> RowListing:
@@ -144,7 +145,7 @@ class ResourceHandlers(ActionHandlers):
             return self._large_results.return_or_store(await self._cluster.select(cls, select, of_node, fresh))
         return self._large_results.return_or_store(await self._cluster.ls(cls, of_node, fresh, gone))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def part(self, *, token: str, index: int) -> bytes:
         """Return a part of a listing that was too large. The error's details have `token` and the number of `parts`.
 
@@ -153,7 +154,7 @@ class ResourceHandlers(ActionHandlers):
         """
         return self._large_results.part(token, index)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def deadline(self, *, cls: str = "", key: Key = "", of_node: int | None = None, action: str = "") -> float:
         """Return the seconds that an action or a fresh read may take, or without `cls`, a discovery on this node.
 
@@ -168,13 +169,13 @@ class ResourceHandlers(ActionHandlers):
             return max([self._settings.change_deadline, *(each.description.change_deadline or 0 for each in variants)])
         return await self._cluster.deadline(cls, to_key_text(cls, key), of_node, action)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def show(self, *, cls: str, key: Key, of_node: int | None = None, fresh: bool = False) -> Row:
         """Return one resource by id or key. Give a composite key as a mapping, VALUE,… or NAME=VALUE,…"""
         queries = self._health_classes if await self._health_classes.includes(cls) else self._cluster
         return await queries.show(cls, to_key_text(cls, key), of_node, fresh)
 
-    @verb(Role.OPERATOR, long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True, read_only=True)
     async def watch(
         self,
         *,
@@ -193,7 +194,7 @@ class ResourceHandlers(ActionHandlers):
             select = ""
         return await self._cluster.watch(cls, from_revision, wait, select, of_node)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True, routine="checks")
     async def controllers(self, request: Request) -> list[ControllerSummary]:
         """Return `{name, state, reason, classes, resources}` for each controller on this node."""
         statuses: list[ControllerSummary] = await self._runner.request(ListControllers())
@@ -316,7 +317,7 @@ class ResourceHandlers(ActionHandlers):
             return await self._changes.route_detached(request, row.node, change)
         return await self._changes.route(request, row.node, change, ActionOutcome)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def read_local(
         self, *, cls: str, ids: tuple[str, ...] = (), fresh: bool = False, wait: Seconds = 2.0
     ) -> list[DynamicValues]:
@@ -324,12 +325,12 @@ class ResourceHandlers(ActionHandlers):
         rows: list[DynamicValues] = await self._runner.request(ReadLocal(cls, ids, fresh, wait))
         return self._large_results.return_or_store(rows)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def deadline_local(self, *, cls: str, ids: tuple[str, ...] = (), action: str = "") -> float:
         """Return the seconds that an action or fresh reads of this node's resources may take."""
         return float(await self._runner.request(LocalDeadline(cls, ids, action)))
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def select_local(
         self, request: Request, *, cls: str, select: str, fresh: bool = False, wait: Seconds = 2.0
     ) -> LocalSelection:
@@ -351,7 +352,7 @@ class ResourceHandlers(ActionHandlers):
         description = await self._runner.request(DescribeClass(cls))
         return [exported_row(description, row) for row in rows]
 
-    @verb(Role.OPERATOR, long_poll=True)
+    @verb(Role.OPERATOR, long_poll=True, read_only=True)
     async def watch_local(
         self, request: Request, *, cls: str, select: str = "", token: str = "", since: int = 0, wait: Seconds = 10.0
     ) -> LocalChanges:
@@ -385,7 +386,7 @@ class ResourceHandlers(ActionHandlers):
         result: LocalChanges = await self._runner.long_poll(WatchLocal(cls, select, token, since, wait))
         return result
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def actors(self) -> list[ActorStatus]:
         """Return `{controller, classes, node, node_name, token, reason, warnings}` for each controller that has
         cluster-scoped classes. If no node acts for it, `node` is null and `reason` says why."""
@@ -424,4 +425,4 @@ class ResourceHandlers(ActionHandlers):
 
 
 # The RPC method is named `class`, which is a keyword in Python.
-setattr(ResourceHandlers, "class", verb(Role.LOOK)(ResourceHandlers.describe_class))
+setattr(ResourceHandlers, "class", ResourceHandlers.describe_class)

@@ -43,6 +43,7 @@ from .procedures import Procedures
 from .queue_handovers import QueueHandovers
 from .queues import Queues
 from .quorum import Quorum
+from .read_only import ReadOnly
 from .recorders import Recorders
 from .removals import Removals
 from .replicas import Replicas
@@ -106,6 +107,7 @@ AREAS = (
     SlowStops,
     Applications,
     PrivateData,
+    ReadOnly,
     Recorders,
     Logs,
 )

@@ -37,7 +37,7 @@ from covey.bus.messages import (
 from covey.bus.rpc.client import Client, connect
 from covey.bus.server import broker_service
 from covey.bus.server.broker import Broker
-from covey.components.registry.permissions import APPLICATION_METHODS
+from covey.components.registry.service import RegistryService
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from support.nodes.in_process import define_cluster, retry_until, running
@@ -284,7 +284,8 @@ def test_every_request_is_answered_and_unprivileged_ones_change_nothing(
             assert code != "core.internal", topic
             needed = Role[target.verbs[topic]["role"].upper()]
             # The arguments of these methods decide, so an error in them may come first.
-            reads_arguments_first = topic.removeprefix("registry.") in APPLICATION_METHODS
+            handler = getattr(RegistryService, topic.removeprefix("registry."), None)
+            reads_arguments_first = hasattr(handler, "__covey_checks_caller__")
             is_refused = code == "bus.denied" or (reads_arguments_first and code != "")
             assert needed <= role or is_refused, (topic, code)
         assert not error_messages(caplog.records)

@@ -7,7 +7,7 @@ the marker `OWN`.
 import json
 import pwd
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -337,8 +337,11 @@ class Site:
 
 
 @contextmanager
-def running_site() -> Iterator[Site]:
+def running_site(pythons: Mapping[int, str] | None = None) -> Iterator[Site]:
+    """`pythons` has the interpreter of each node that runs another release."""
     cluster = Cluster(3, isolation="inline", hardware=True)
+    for number, python in (pythons or {}).items():
+        cluster[number].python = python
     with closing(cluster), ExitStack() as stack:
         cluster.folder.chmod(0o711)
         unused = {name: {"enabled": False} for name in SHIPPED if name not in ("host", "file", "exec")}

@@ -11,6 +11,7 @@ from covey.bus.capture import capture_file, pcapng
 from covey.bus.capture.capture_file import END_TOPIC, STATE_TOPIC, Segments
 from covey.bus.capture.record import Record, TapCounters, TapState
 from covey.bus.messages import Envelope, Kind
+from covey.bus.routine import PLAIN, WAITING
 from covey.errors import InvalidFile
 from msgspec.structs import replace
 from support.bus.samples import tap_state
@@ -24,6 +25,7 @@ def state(node: int) -> TapState:
 
 def request(number: int, node: int = 1, **fields: Any) -> Record:
     body = codec.encode_item({"n": number})
+    fields.setdefault("declared_class", PLAIN)
     addressing = ("client-1@1", "store", "store.put")
     return Record(
         10.0 + number, node, "out", "request", *addressing, number, "s", len(body), body, False, 2.5, **fields
@@ -47,6 +49,29 @@ def test_a_large_body_is_kept_whole_in_a_packet_that_wireshark_accepts(tmp_path:
     assert [each.message.records[0] for each in read(segments.paths[0]) if not each.is_metadata] == records
     with segments.paths[0].open("rb") as file:
         assert max(len(each.data) for each in pcapng.read(file) if isinstance(each, pcapng.Packet)) <= 262_144
+
+
+def test_a_recording_keeps_the_traffic_classes(tmp_path: Path) -> None:
+    records = [request(1, declared_class=WAITING), replace(request(2), topic="registry.watch")]
+    segments = Segments(tmp_path / "a.pcapng")
+    segments.open({1: state(1)})
+    for record in records:
+        segments.write(record)
+    segments.close()
+    found = [each.message.records[0] for each in read(segments.paths[0]) if not each.is_metadata]
+    assert [record.traffic_class for record in found] == [WAITING, PLAIN]
+
+
+@pytest.mark.parametrize(
+    ("topic", "marks", "expected"),
+    [("registry.watch", (), WAITING), ("shop.health", ("routine",), "routine"), ("shop.order", (), PLAIN)],
+)
+def test_a_packet_of_an_earlier_release_has_the_class_that_it_had(topic: str, marks: Any, expected: str) -> None:
+    envelope = codec.encode_envelope(Envelope(Kind.REQUEST, source="shop@1", topic=topic, request_ids=marks))
+    data = len(envelope).to_bytes(2) + envelope
+    header = pcapng.section(capture_file.APPLICATION) + pcapng.interface("node 1")
+    (recorded,) = capture_file.read(io.BytesIO(header + pcapng.packet(pcapng.Packet(0, 1.0, data, len(data)))))
+    assert recorded.message.records[0].traffic_class == expected
 
 
 def test_a_large_body_in_the_packet_itself_is_read() -> None:
@@ -103,7 +128,7 @@ def test_losses_are_recorded_in_the_file(tmp_path: Path) -> None:
 def test_a_message_without_its_body_keeps_its_size(tmp_path: Path) -> None:
     segments = Segments(tmp_path / "a.pcapng")
     segments.open({1: state(1)})
-    record = Record(10.0, 1, "in", "event", "dcm@2", "", "dcm.x", 0, "", 700)
+    record = Record(10.0, 1, "in", "event", "dcm@2", "", "dcm.x", 0, "", 700, declared_class=PLAIN)
     segments.write(record)
     segments.close()
     assert read(segments.paths[0])[-1].message.records == [record]

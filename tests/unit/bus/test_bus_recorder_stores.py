@@ -7,7 +7,9 @@ import pytest
 from covey.bus import codec
 from covey.bus.capture.flight_recorder import CAPACITY_BYTES, Recorder
 from covey.bus.capture.record import Record
+from covey.bus.capture.traffic_classes import TrafficClasses
 from covey.bus.messages import Envelope, Kind
+from covey.bus.routine import CHECKS, ROUTINE, WAITING
 from covey.errors import CoveyError, KeyNotFound, NotFound, Unreachable
 
 USER = "client-1@1"
@@ -19,7 +21,10 @@ DAY_SECONDS = 86_400
 
 class Traffic:
     def __init__(self) -> None:
-        self.recorder = Recorder()
+        classes = TrafficClasses()
+        classes.declare({"controller.host": {"read": CHECKS}, "dcm": {"whereabouts": CHECKS}})
+        classes.declare({"registry": {"get": CHECKS, "lease_renew": ROUTINE, "watch": WAITING}})
+        self.recorder = Recorder(classes)
 
     def add(self, envelope: Envelope, source: str, body: bytes) -> None:
         self.recorder.record(time.monotonic(), "out", envelope, codec.encode_envelope(envelope), source, body)
@@ -116,11 +121,11 @@ def test_an_invalid_batch_is_recorded(traffic: Traffic, which: bytes) -> None:
 
 
 def test_a_request_before_its_method_was_declared_is_evicted_with_its_reply(traffic: Traffic) -> None:
-    declared: set[str] = set()
+    declared = TrafficClasses()
     traffic.recorder = Recorder(declared)
     traffic.request(USER, "shop.health", 1)
     assert traffic.kinds() == ["request"]
-    declared.add("shop.health")
+    declared.learn("shop.health", ROUTINE)
     traffic.respond(USER, "shop.health", 1)
     traffic.fail(USER, "shop.order", NotFound("no tea"))
     traffic.flood("shop.health")

@@ -117,7 +117,7 @@ def test_an_envelope_of_an_older_minor_version_is_understood() -> None:
 
 def test_an_envelope_of_a_newer_minor_version_is_understood() -> None:
     """New fields go last, and an older node skips those that it does not know."""
-    longer = b"\x02" + msgpack.encode([*msgpack.decode(codec.encode_envelope(REQUEST)[1:]), [], "new field"])
+    longer = b"\x02" + msgpack.encode([*msgpack.decode(codec.encode_envelope(REQUEST)[1:]), [], 0, "new field"])
     assert codec.decode_envelope(longer) == REQUEST
 
 

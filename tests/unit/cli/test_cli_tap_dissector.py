@@ -99,8 +99,8 @@ def test_the_script_has_every_field_of_the_envelope(covey) -> None:
     assert envelope["data"] == result.stdout
 
 
-BATCH_FIELDS = ("abouts", "which", "run", "earlier", "at")
-"""Envelope fields that describe a batch or its source's counters, which recordings do not contain."""
+BATCH_FIELDS = ("abouts", "which", "run", "earlier", "at", "reading_role")
+"""Envelope fields that describe a batch, its source's counters or its mark as read-only, which recordings do not contain."""
 
 
 VALUES = {
@@ -188,7 +188,8 @@ def test_tshark_shows_envelopes_bodies_and_damage(covey, home: Path) -> None:
     assert "\nnode [6]\nnumber: 1\nname: n1\n" in state
     assert request.startswith(
         "covey message, req client-3@1 > registry registry.put\nKind: request\nId: 7\nSource: client-3@1\n"
-        "Destination: registry\nTopic: registry.put\nBudget: 2.5\nCause: client-3@1#7\n[Response in: 3]\nBody, "
+        "Destination: registry\nTopic: registry.put\nBudget: 2.5\nCause: client-3@1#7\n"
+        "Request id or traffic class: plain\n[Response in: 3]\nBody, "
     )
     assert f"\n{EXPECTED_TREE}\n" in request and "yyy" in request
     assert "\nmany [20]\n0: 0\n1: 0\n" in request and request.endswith("\nbody [1]\nwithin: 1\n\n")

@@ -156,7 +156,7 @@ class ConditionHandlers(SilenceHandlers):
         await self._delete_records(name)
         return Undefined(name)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def condition_ls(self, request: Request, *, built_in: bool = False) -> list[ConditionSummary]:
         """List the conditions with their `fired` and `gone` alerts, whether they are `evaluable`, and any `problems`.
 
@@ -170,7 +170,7 @@ class ConditionHandlers(SilenceHandlers):
             rows = [_status_of(row) for row in rows]
         return self._large_results.return_or_store(rows)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def condition_show(self, *, name: str) -> ConditionDetails:
         """Return a condition with its `problems` and `records`: recent transitions and outcomes per resource."""
         (report,) = await self._status.reports({name: await self._require_definition(name)})
@@ -202,7 +202,7 @@ class ConditionHandlers(SilenceHandlers):
             await self._commit(request, "condition_clear", then, {"name": name, "count": len(batch)}, compare)
         return Cleared(name, [ClearedAlert(record.node, record.cls, record.key) for _, record in gone])
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def condition_test(self, *, name: str, samples: tuple[dict[str, Any], ...] | None = None) -> list[Evaluation]:
         """Evaluate a condition without firing it, and return `{node, key, holds, values}` per resource.
 
@@ -226,17 +226,17 @@ class ConditionHandlers(SilenceHandlers):
                 )
         return results if samples is None else sorted(results, key=lambda entry: entry.at or "")
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True, routine="checks")
     async def undecided_local(self) -> list[Undecided]:
         """Count this node's resources that a condition lacks values for. Called by other nodes."""
         return [*self._alerts.undecided(), *self._health.monitor.undecided()]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def health_local(self) -> RowListing:
         """Return this node's `NodeHealth` as `{items, warnings}`. Called by other nodes."""
         return await self._health.list_here(NODE_HEALTH, fresh=True)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True, routine="checks")
     async def health_alerts_local(self) -> list[Record]:
         """Return the records of the alerts that this node keeps about itself. Called by other nodes."""
         return list(self._health.monitor.local_alerts.records())
@@ -323,13 +323,13 @@ class ConditionHandlers(SilenceHandlers):
         await self._commit(request, "response_undefine", then, {"name": name}, compare, "a condition")
         return Undefined(name)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def response_ls(self) -> list[ResponseDefinition]:
         """List the response definitions, each with its `name`."""
         responses = (await self._read_responses()).values
         return [read_definition(name, stored, ResponseDefinition) for name, stored in responses.items()]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def response_show(self, *, name: str) -> ResponseDetails:
         """Return a response, the `conditions` that use or inherit it, and its `last` outcomes, newest first."""
         definition = read_definition(name, await self._require_response(name), ResponseDefinition)

@@ -88,7 +88,7 @@ class SilenceHandlers:
                 return silence
         raise NotFound("no silence has exactly this condition, node and resource", "see `covey condition silences`")
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def condition_silences(self, request: Request) -> list[Silence]:
         """List the silences that have not expired, the first to end first. Their reasons need the role operator."""
         silences = await read_silences(self._bus, self._clock)

@@ -43,12 +43,12 @@ class DriftHandlers:
         self._local_node = local_node
         self._reporter = reporter
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def drift_report(self, *, nonce: bytes, resources: ResourceCheck) -> DriftReport:
         """Return what this node runs, and how that differs from its file and from the cluster's settings."""
         return await self._reporter.report(nonce, resources)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def cluster_drift(self) -> Drift:
         """Compare all nodes. A silent node counts as a difference, unless it is in another cluster."""
         self._local_node.require_replica()

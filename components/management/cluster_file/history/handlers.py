@@ -22,7 +22,7 @@ class HistoryHandlers:
         self._rpc = rpc
         self._history = history
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def cluster_history(self, *, owner: str | None = None) -> list[VersionSummary]:
         """Return the retained versions of the settings, oldest first. `owner` limits them to its changes."""
         self._rpc.require_online("read the history")
@@ -33,7 +33,7 @@ class HistoryHandlers:
             return summaries
         return [_limit_to_owner(each, owner) for each in summaries if owner in (each.owners or ())]
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def cluster_diff(self, *, old: int, new: int | None = None, owner: str | None = None) -> VersionDiff:
         """Return the changes from one version to another, or to the current settings. Version 0 is empty.
 

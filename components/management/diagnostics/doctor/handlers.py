@@ -59,7 +59,7 @@ class DoctorHandlers:
         self._host = dcm.components
         self._drift = drift.findings
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def health_brief(self) -> Health:
         """Return only this node's state, crash loops and failed plugins, for a brief `doctor_report`."""
         local_node, replica = self._local_node, self._local_node.replica
@@ -69,7 +69,7 @@ class DoctorHandlers:
         plugins = self._plugins.list_problems(self._daemon.crashed, machine.running)
         return Health(number, name, NodeReport(), machine.state, crash_loops=crash_loops, plugins=plugins)
 
-    @verb(Role.LOOK)
+    @verb(Role.LOOK, read_only=True)
     async def doctor(self, request: Request) -> list[Finding]:
         """Check the whole cluster. Errors come first.
 
@@ -77,7 +77,7 @@ class DoctorHandlers:
         """
         return (await self._report(brief=False, with_data=may_see_data(request))).findings
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def doctor_report(self, *, brief: bool = False) -> DoctorReport:
         """Return the `findings` of `doctor`, and in `checked` whether each component that was asked gave its own.
 
@@ -248,7 +248,7 @@ class DoctorHandlers:
             absent |= {address: f"its defined address {address} is not available on this host" for address in gone}
         return absent
 
-    @verb(Role.COMPONENT)
+    @verb(Role.COMPONENT, routine="checks")
     async def health(self) -> Health:
         """Return this node's health, including its connectivity to the next nodes by number."""
         local_node, machine = self._local_node, self._daemon.machine

@@ -43,13 +43,13 @@ class LogHandlers:
     def __init__(self, local_node: LocalNode) -> None:
         self._local_node = local_node
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def log_audit(self, *, select: str = "", last: int = 100) -> AuditEntries:
         """Return the `last` (1 to 1,000) audit `entries` that match `select`, oldest first, and hash chain `breaks`."""
         _check_last(last)
         return await asyncio.to_thread(_read_audit_log, self._local_node.audit_log, select, last)
 
-    @verb(Role.OPERATOR)
+    @verb(Role.OPERATOR, read_only=True)
     async def log_show(self, *, select: str = "", level: str = "debug", last: int = 100, after: str = "") -> LogLines:
         """Return the `last` log `lines` at `level` or above that match `select`.
 
@@ -57,7 +57,7 @@ class LogHandlers:
         """
         return await asyncio.to_thread(read_log_lines, self._local_node.layout.node_log, select, level, last, after)
 
-    @verb(Role.ADMIN)
+    @verb(Role.ADMIN, read_only=True)
     async def support_report(self, *, output: bool = False) -> SupportReport:
         """Return this node's `files` for `covey support-bundle` without secrets, and why others are `missing`.
 

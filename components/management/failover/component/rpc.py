@@ -99,14 +99,14 @@ class FailoverService:
         self._checks = checks
         self._bus = context.bus
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True, routine="checks")
     async def ls(self, request: covey.Request) -> list[Service]:
         """List the services with their states and nodes. The reasons need the role operator."""
         mirror = await self._load()
         situations = await self._situations(mirror, _service_names(mirror))
         return [_visible_to(request, _row(mirror, situation)) for situation in situations]
 
-    @covey.verb(covey.Role.LOOK)
+    @covey.verb(covey.Role.LOOK, read_only=True, routine="checks")
     def last_known(self, request: covey.Request) -> list[Service]:
         """List the services as this node last knew them. Unlike `ls`, this works without a quorum."""
         mirror = self._mirror
@@ -115,7 +115,7 @@ class FailoverService:
         rows = [explain.outdated_row(mirror.situation(name), me, own.get(name)) for name in _service_names(mirror)]
         return [_visible_to(request, row) for row in rows]
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True, routine="checks")
     async def start_outcomes(self) -> list[StartOutcome]:
         """Return how far each service has got with its definition, for an apply that waits."""
         mirror = await self._load()
@@ -124,7 +124,7 @@ class FailoverService:
             for situation in await self._situations(mirror, sorted(mirror.definitions))
         ]
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def predict(
         self,
         request: covey.Request,
@@ -147,7 +147,7 @@ class FailoverService:
             effects += [Effect(situation.name, *each) for each in predictions]
         return effects
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def predict_labels(self, *, name: str, labels: dict[str, str]) -> list[Effect]:
         """Return what would happen to the services if the node of this name had these labels."""
         mirror = await self._load()
@@ -163,7 +163,7 @@ class FailoverService:
         mirror = await self._load()
         return [each for name in _service_names(mirror) for each in find_remainders(mirror.situation(name))]
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def why(self, *, name: str) -> ExplainedService:
         """Return a service's entry, with an `explanation` of its placement as a list of sentences."""
         mirror = await self._load(name)
@@ -181,7 +181,7 @@ class FailoverService:
             explanation.append(f"Warning: {suggestion}.")
         return ExplainedService(**asdict(_row(mirror, situation)), explanation=explanation)
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def history(self, *, name: str | None = None) -> list[ServiceEvent]:
         """Return the recent events of a service (default: all), oldest first."""
         mirror = await self._load(name)
@@ -240,7 +240,7 @@ class FailoverService:
         await self._audit(request, "fence", node=node)
         return FenceResult(node, True, [DeviceStatus(each, devices[each].level, "off") for each in used])
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True)
     async def dependents(self, *, settings: list[str], controllers: list[str]) -> list[Dependent]:
         """Return the services on this node that need a restart to follow changes of these settings or controllers.
 
@@ -262,7 +262,7 @@ class FailoverService:
                 rows.append(Dependent(name, used_settings, used_controllers, explain.restart_hint(name)))
         return rows
 
-    @covey.verb(covey.Role.OPERATOR)
+    @covey.verb(covey.Role.OPERATOR, read_only=True, routine="checks")
     async def findings(self) -> list[covey.Finding]:
         """Return the problems of all services, for `covey doctor`."""
         mirror = await self._load()
