@@ -71,11 +71,12 @@ from .binding import ClusterBinding
 from .calls.batching import Outbox
 from .calls.kept_replies import convert_result
 from .calls.pending_calls import PendingCalls
-from .calls.transport import Call, LoopTransport, ThreadTransports
+from .calls.transport import LoopTransport, ThreadTransports
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
 from .local_endpoint import find_endpoint
 from .middleware import Message, Middleware, Wrapping, notify_closed, select_middleware
+from .readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
 from .services.execution import remaining_seconds
 from .services.inbox import Inbox
 from .services.progress import Progress
@@ -337,11 +338,14 @@ class Client:
         if type(timeout) is not float:
             timeout = MAX_TIMEOUT_SECONDS if timeout is None else to_seconds(timeout)
         transport = self._transports.current
+        repeat_until = 0.0
         if (self._outgoing or self.waits_for_ready) and not skips_middleware.get():
-            options = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
-            call = partial(Client.call, self, service, verb, arguments, **options)
-            wrap = partial(self._wrap_call, call, topic, destination, arguments, keywords)
-            return await transport.call_wrapped(call, wrap, timeout)
+            if transport.can_wrap:
+                message = self._describe_request("call", topic, destination, arguments, keywords)
+                keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
+                call = partial(Client.call, self, service, verb, arguments, **keywords)
+                return await send_wrapped(self, self._outgoing, message, call, timeout)
+            repeat_until = time.monotonic() + timeout  # The first attempt is made here, and the others on the loop.
         budget = timeout
         execution = transport.execution()
         if execution and (remaining := execution.deadline - self._loop.time()) < timeout:
@@ -351,10 +355,13 @@ class Client:
             budget, timeout = remaining, min(timeout, remaining + NESTED_TIMEOUT_MARGIN_SECONDS)
         try:
             item = self._encode(topic, keywords if arguments is None else _merge_arguments(arguments, keywords))
-            call_id = transport.send(
+            call_id = transport.next_id()
+            transport.add(
+                REQUEST,
                 destination,
                 topic,
                 item,
+                call_id,
                 cause or current_cause.get(),
                 request_id,
                 cluster or self.binding.cluster_id,
@@ -363,33 +370,39 @@ class Client:
             )
         except CoveyError as error:
             _mark_unsent(error, topic)
-            raise
-        response = transport.expect(call_id, timeout)
-        try:
-            return await response
-        except BaseException as error:
-            transport.drop(call_id)
-            if isinstance(error, CoveyError):
-                error.failed_call = topic
-                # A ping is a poll, as in `wait_for_service`.
-                if error.details.get("may_be_elsewhere") and destination == service and verb != "ping":
-                    await transport.run_on_loop(partial(self._name_other_nodes, error, service, budget / 2))
-            elif type(error) is TimeoutError:
-                method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
-                text = f"{destination} did not respond to '{method}' within {round(budget, 3):g} s"
-                timed_out = Timeout(text, "the request may still take effect")
-                timed_out.failed_call = topic
-                raise timed_out from None
-            elif isinstance(error, asyncio.CancelledError) and asyncio.isfuture(response) and response.cancelled():
-                self._send_cancel(call_id)
-            raise
+            if not _may_repeat(error, repeat_until):
+                raise
+        else:
+            response = transport.expect(call_id, timeout)
+            try:
+                return await response
+            except CoveyError as error:
+                transport.drop(call_id)
+                await self._explain(error, destination, service, verb, budget)
+                if not _may_repeat(error, repeat_until):
+                    raise
+            except BaseException as error:
+                transport.drop(call_id)
+                if type(error) is TimeoutError:
+                    raise _timeout_error(destination, topic, verb, budget) from None
+                self._pass_on_cancellation(error, call_id, response)
+                raise
+        keywords = dict(keywords, node=node, request_id=request_id, cause=cause, cluster=cluster)
+        timeout = max(repeat_until - time.monotonic(), SHORTEST_ATTEMPT_SECONDS)
+        call = partial(Client.call, self, service, verb, arguments, timeout=timeout, **keywords)
+        return await transport.run_on_loop(call)
 
-    def _wrap_call(
-        self, call: Call, topic: str, destination: str, arguments: object, keywords: dict[str, Any], timeout: float
-    ) -> Coroutine[Any, Any, Any]:
-        """Make a call inside the middleware, and repeat it if the connection has `wait_for_ready`."""
-        message = self._describe_request("call", topic, destination, arguments, keywords)
-        return send_wrapped(self, self._outgoing, message, call, timeout)
+    async def _explain(self, error: CoveyError, destination: str, service: str, verb: str, budget: float) -> None:
+        """Add to a response's error which call has failed, and where a missing service runs."""
+        error.failed_call = f"{service}.{verb}"
+        # A ping is a poll, as in `wait_for_service`.
+        if error.details.get("may_be_elsewhere") and destination == service and verb != "ping":
+            await self._transports.current.run_on_loop(partial(self._name_other_nodes, error, service, budget / 2))
+
+    def _pass_on_cancellation(self, error: BaseException, call_id: int, response: Awaitable[Any]) -> None:
+        """Tell the provider if the caller was cancelled before the response arrived."""
+        if isinstance(error, asyncio.CancelledError) and asyncio.isfuture(response) and response.cancelled():
+            self._send_cancel(call_id)
 
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         """Make an error's hint name the nodes that have a service which this one lacks. `covey.Connection` does so."""
@@ -1012,6 +1025,19 @@ def encode_body(topic: str, value: Any, allows_secrets: bool = False) -> bytes:
         return codec.encode_with_secrets(value, topic) if allows_secrets else encode_item(value)
     except TypeError as error:
         raise UsageError(f"the message for '{topic}' cannot be sent: {error}") from None
+
+
+def _may_repeat(error: CoveyError, until: float) -> bool:
+    """Return whether a call was refused, and has time for another attempt before the monotonic time `until`."""
+    return until - time.monotonic() >= SHORTEST_ATTEMPT_SECONDS and is_refusal(error)
+
+
+def _timeout_error(destination: str, topic: str, verb: str, seconds: float) -> Timeout:
+    method = verb.removesuffix(USER_LABEL) if is_for_user(topic) else verb
+    text = f"{destination} did not respond to '{method}' within {round(seconds, 3):g} s"
+    error = Timeout(text, "the request may still take effect")
+    error.failed_call = topic
+    return error
 
 
 def _mark_unsent(error: CoveyError, topic: str) -> None:

@@ -6,7 +6,7 @@ transport that waits on a socket of its own: see `components/client/blocking/dir
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any, Protocol
 
 from covey.bus.messages import Kind
@@ -15,39 +15,40 @@ from covey.bus.rpc.services.execution import Execution, executions
 from .batching import Outbox
 from .pending_calls import PendingCalls
 
-REQUEST = Kind.REQUEST  # Looking up an enum member costs as much as a function call.
 
-type Call = Callable[..., Coroutine[Any, Any, Any]]
-"""Makes a certain call. It takes the keyword `timeout`."""
-
-
-class CallTransport(Protocol):
+class CallTransport(Hashable, Protocol):
     """What a call needs from the place where it runs."""
+
+    can_wrap: bool
+    """Whether middleware and the waiting of `wait_for_ready` can run here."""
 
     def execution(self) -> Execution | None:
         """Return the handler in which the caller runs, if any."""
 
-    def send(
+    def next_id(self) -> int:
+        """Return a new request id; raises Overloaded."""
+
+    def add(
         self,
+        kind: Kind,
         destination: str,
         topic: str,
         item: bytes,
+        call_id: int,
         cause: str,
         request_id: str,
         cluster: str,
         timeout: float,
         headers: dict[str, str],
-    ) -> int:
-        """Accept a request and return its id; raises Overloaded, TooLarge, UsageError. `expect` must follow at once."""
+        /,
+    ) -> None:
+        """Accept a request; raises Overloaded, TooLarge, UsageError. `expect` must follow at once."""
 
     def expect(self, call_id: int, timeout: float) -> Awaitable[Any]:
         """Return the result of a request. Awaiting it raises the call's error, or a plain TimeoutError."""
 
     def drop(self, call_id: int) -> None:
         """Forget a call that has ended without a result."""
-
-    def call_wrapped(self, call: Call, wrap: Call, timeout: float) -> Awaitable[Any]:
-        """Make a call that has middleware or `wait_for_ready`. `wrap` applies those, and needs the event loop."""
 
     def run_on_loop[T](self, operation: Callable[[], Coroutine[Any, Any, T]]) -> Awaitable[T]:
         """Run an operation that needs the event loop."""
@@ -56,33 +57,17 @@ class CallTransport(Protocol):
 class LoopTransport:
     """The `CallTransport` of the client's event loop, which batches requests and keeps many in flight."""
 
+    can_wrap = True
+
     def __init__(self, outbox: Outbox, calls: PendingCalls) -> None:
-        self._outbox = outbox
-        self._calls = calls
         # Methods that only delegate would slow down every call.
+        self.next_id = calls.next_id
+        self.add = outbox.add
         self.expect = calls.expect
         self.drop = calls.drop
 
     def execution(self) -> Execution | None:
         return executions.get(asyncio.current_task()) if executions else None
-
-    def send(
-        self,
-        destination: str,
-        topic: str,
-        item: bytes,
-        cause: str,
-        request_id: str,
-        cluster: str,
-        timeout: float,
-        headers: dict[str, str],
-    ) -> int:
-        call_id = self._calls.next_id()
-        self._outbox.add(REQUEST, destination, topic, item, call_id, cause, request_id, cluster, timeout, headers)
-        return call_id
-
-    def call_wrapped(self, call: Call, wrap: Call, timeout: float) -> Awaitable[Any]:
-        return wrap(timeout=timeout)
 
     def run_on_loop[T](self, operation: Callable[[], Coroutine[Any, Any, T]]) -> Awaitable[T]:
         return operation()

@@ -16,18 +16,15 @@ from typing import Any, cast
 
 import zmq
 from covey.bus import codec
+from covey.bus.messages import Kind
 from covey.bus.rpc.calls.batching import encode_single
 from covey.bus.rpc.calls.pending_calls import lost_call_error, read_response
-from covey.bus.rpc.calls.transport import REQUEST, Call
-from covey.bus.rpc.header_context import skips_middleware
 from covey.bus.rpc.one_way import can_prepare
-from covey.bus.rpc.readiness import SHORTEST_ATTEMPT_SECONDS, is_refusal
 from covey.bus.rpc.services.execution import Execution, thread_execution
 from covey.bus.transport import call_socket
 from covey.bus.transport.call_socket import CallSocket
 from covey.bus.transport.ipc import IpcConnection
 from covey.components.client.connection import Connection
-from covey.errors import CoveyError
 
 from .loop_thread import LoopThread, threads_are_greenlets
 
@@ -41,6 +38,8 @@ CROWDED_SECONDS = 0.25
 class SocketTransport:
     """The `CallTransport` of a thread that runs one operation of a connection, and waits on a call socket."""
 
+    can_wrap = False
+
     def __init__(self, loop: LoopThread, bus: Connection, connection: IpcConnection) -> None:
         self.socket = CallSocket(connection.open_dealer(), connection.channel)
         weakref.finalize(self, self.socket.close).atexit = False  # An interrupt can keep it from being given back.
@@ -52,6 +51,7 @@ class SocketTransport:
         self._loop = loop
         self._bus = bus
         self._connection = connection
+        self.next_id = bus._calls.next_id
         self.call_id = 0
         self._request = b"", b""
         self._response: tuple[bytes, Any, int] | None = None
@@ -91,24 +91,24 @@ class SocketTransport:
     def execution(self) -> Execution | None:
         return thread_execution.get()
 
-    def send(
+    def add(
         self,
+        kind: Kind,
         destination: str,
         topic: str,
         item: bytes,
+        call_id: int,
         cause: str,
         request_id: str,
         cluster: str,
         timeout: float,
         headers: dict[str, str],
-    ) -> int:
+    ) -> None:
         """Prepare a request, which `run` sends when the call awaits its response."""
-        call_id = self._bus._calls.next_id()
         self._bus._outbox.check(destination, topic, cluster, cause, request_id)
-        envelope = encode_single(REQUEST, destination, topic, call_id, cause, request_id, cluster, timeout, headers)
+        envelope = encode_single(kind, destination, topic, call_id, cause, request_id, cluster, timeout, headers)
         self._request = envelope, item
         self.call_id = call_id
-        return call_id
 
     @awaitable_generator
     def expect(self, call_id: int, timeout: float) -> Generator[float, None, Any]:
@@ -121,18 +121,6 @@ class SocketTransport:
 
     def drop(self, call_id: int) -> None:
         """Do nothing, since `is_waiting` says whether the call was abandoned."""
-
-    async def call_wrapped(self, call: Call, wrap: Call, timeout: float) -> Any:
-        """Make the first attempt of a call with `wait_for_ready`. The loop makes the others."""
-        started_at = monotonic()
-        try:
-            with skips_middleware.set(True):
-                return await call(timeout=timeout)
-        except CoveyError as error:
-            timeout -= monotonic() - started_at
-            if not is_refusal(error) or timeout < SHORTEST_ATTEMPT_SECONDS:
-                raise
-        return self._loop.run(wrap, timeout=timeout)
 
     async def run_on_loop[T](self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         result: T = self._loop.run(operation)

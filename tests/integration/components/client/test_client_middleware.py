@@ -425,6 +425,7 @@ def test_renewals_and_polls_have_neither_headers_nor_middleware(node, monkeypatc
                 await asyncio.sleep(3)  # The clock is virtual.
 
     monkeypatch.setattr(Outbox, "add", spy)
+    monkeypatch.setattr(bus._transports.current, "add", bus._outbox.add)  # It has bound the original method.
     bus.middleware = [recorder("outgoing", outcomes)]
     node.run(program())
     own = {"bus.ping", "groups.join", "groups.leave", "registry.put"}
