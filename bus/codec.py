@@ -296,7 +296,7 @@ def unpack_body(data: bytes | memoryview, compressed: bool) -> bytes | memoryvie
 def decode_body(data: bytes | memoryview, compressed: bool = False, decode: Callable[[Any], Any] = _decode_any) -> Any:
     """Read a body into plain data (dict, list, str, bytes, numbers, None); raises Malformed.
 
-    Its arrays stay packed, unless `decode` is one of the decoders in `arrays/packing.py`.
+    Its arrays stay packed, unless `decode` is one of the decoders in `values/arrays/packing.py`.
     """
     try:
         return decode(unpack_body(data, compressed))

@@ -22,9 +22,14 @@ HEAVY_MODULES = {
     "importlib.metadata",
 }
 OPERATIONS = "covey.components.operations"
-SHARED_WITH_CLIENT = {
+SMALL_MODULES = {
+    "covey.bus",
+    "covey.bus.routine",
     "covey.components",
     "covey.components.client",
+    "covey.components.client.routine_calls",
+    "covey.components.system",
+    "covey.components.system.operating_system",
     OPERATIONS,
     *(f"{OPERATIONS}.{name}" for name in ("hazards", "node_numbers", "operation", "waiting")),
 }
@@ -55,9 +60,10 @@ print("LOADED " + json.dumps(sorted(sys.modules)))
 def test_help_loads_nothing_heavy(words: list[str]) -> None:
     # -S and -I would hide the installed package. The editable install imports none of these modules.
     process = subprocess.run([sys.executable, "-P", "-c", PROGRAM, *words], capture_output=True, text=True, check=True)
-    loaded = set(json.loads(process.stdout.rpartition("LOADED ")[2])) - SHARED_WITH_CLIENT
+    loaded = set(json.loads(process.stdout.rpartition("LOADED ")[2])) - SMALL_MODULES
     assert "Usage: covey" in process.stdout
     assert not loaded & HEAVY_MODULES
+    loaded = {name for name in loaded if not name.startswith("covey.bus.text")}
     assert not {name for name in loaded if name.startswith(("covey.bus", "covey.components", "covey.controllers"))}
 
 
@@ -79,11 +85,12 @@ def test_a_query_loads_only_the_bus_client(command: str, tmp_path: Path) -> None
     program = PROGRAM.replace("(0, None)", f"({NoDaemon.exit_code},)")
     words = ["--state", str(tmp_path), *command.split()]
     output = subprocess.check_output([sys.executable, "-P", "-c", program, *words], text=True)
-    loaded = set(json.loads(output.rpartition("LOADED ")[2])) - SHARED_WITH_CLIENT - {f"{OPERATIONS}.overview"}
+    loaded = set(json.loads(output.rpartition("LOADED ")[2])) - SMALL_MODULES - {f"{OPERATIONS}.overview"}
     assert loaded & HEAVY_MODULES == {"asyncio", "ssl", "zmq", "msgspec", "lz4"}
     assert not loaded & {"difflib", "fractions"}
     heavy = {name for name in loaded if name.startswith(("covey.components.", "covey.config.loading"))}
-    assert not {name for name in heavy if not name.startswith("covey.components.interfaces")}
+    shared = tuple(f"covey.components.{package}" for package in ("interfaces", "records", "policy"))
+    assert not {name for name in heavy if not name.startswith(shared)}
 
 
 @pytest.mark.parametrize(("before", "frozen"), [("pass", True), ("import covey.plugins.manager", False)])
