@@ -68,10 +68,10 @@ from covey.errors import (
 )
 
 from .binding import ClusterBinding
+from .call_transport import LoopTransport, ThreadTransports
 from .calls.batching import Outbox
 from .calls.kept_replies import convert_result
 from .calls.pending_calls import PendingCalls
-from .calls.transport import LoopTransport, ThreadTransports
 from .events.subscription import Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
 from .local_endpoint import find_endpoint

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any, Protocol
 
 from covey.bus.messages import Kind
-from covey.bus.rpc.services.execution import Execution, executions
 
-from .batching import Outbox
-from .pending_calls import PendingCalls
+from .calls.batching import Outbox
+from .calls.pending_calls import PendingCalls
+from .services.execution import Execution, executions
 
 
 class CallTransport(Hashable, Protocol):
