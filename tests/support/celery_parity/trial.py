@@ -74,6 +74,9 @@ class Monitor:
 
 def _describe_event(event):
     values = {name: event[name] for name in EVENT_FIELDS if name in event}
+    if event["uuid"].endswith("body"):  # A chord's body descends from whichever part has ended last.
+        values.pop("root_id", None)
+        values.pop("parent_id", None)
     return f"{event['type']} {sorted(event)} {[f'{name}={describe(value)}' for name, value in values.items()]}"
 
 
