@@ -100,7 +100,7 @@ def test_the_script_has_every_field_of_the_envelope(covey) -> None:
 
 
 BATCH_FIELDS = ("abouts", "which", "run", "earlier", "at", "reading_role")
-"""Envelope fields that describe a batch, its source's counters or its mark as read-only, which recordings do not contain."""
+"""Envelope fields that recordings do not contain: those of a batch, its source's counters, and the read-only mark."""
 
 
 VALUES = {
