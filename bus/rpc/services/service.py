@@ -101,12 +101,23 @@ def verb[Function: Callable[..., Any]](
     `covey tap`, `covey top` and the console, and displace no others from the flight recorder. With "checks", that
     also holds for the calls that covey's own components cause. With "never", it does not even hold within `polling`.
     """
+    if not isinstance(role, Role):
+        raise UsageError(
+            f"role must be a covey.Role, not {role!r}", "write `@covey.verb()` or `@covey.verb(Role.ADMIN)`"
+        )
     if isinstance(routine, str) and routine not in (CHECKS, NEVER):
         raise UsageError(f'routine must be True, False, "checks" or "never", not {routine!r}')
     if not isinstance(read_only, bool):  # Any text would count as true, and give rights away.
         raise UsageError(f"read_only must be True or False, not {read_only!r}")
 
     def mark(function: Function) -> Function:
+        # A second declaration would also change the rights of the method that the first has made. The function's id
+        # tells its own declaration from one that `functools.wraps` has copied.
+        declaration = (id(function), role, anywhere, together, long_poll, routine, read_only)
+        earlier = getattr(function, "__covey_declaration__", declaration)
+        if earlier[0] == id(function) and earlier != declaration:
+            raise UsageError(f"{function!r} is already declared otherwise", "give each method a function of its own")
+        function.__covey_declaration__ = declaration  # type: ignore[attr-defined]
         function.__covey_role__ = role  # type: ignore[attr-defined]
         function.__covey_anywhere__ = anywhere  # type: ignore[attr-defined]
         function.__covey_together__ = together  # type: ignore[attr-defined]
