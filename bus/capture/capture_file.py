@@ -18,6 +18,7 @@ from typing import Annotated, Any, BinaryIO, NamedTuple
 import msgspec
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, NodeInfo
+from covey.bus.streams import START_SUFFIX
 from covey.errors import InvalidFile, Malformed
 
 from . import pcapng
@@ -266,7 +267,7 @@ def _decode_packet(packet: pcapng.Packet, node: int) -> RecordedMessage | None:
     mark = envelope.request_ids[0] if envelope.request_ids else ""  # Up to 0.10.0, most packets have none.
     message.is_retained = mark == _RETAINED
     if not message.is_retained:
-        message.traffic_classes = {envelope.topic: mark}
+        message.traffic_classes = {envelope.topic.removesuffix(START_SUFFIX): mark}
     if packet.comment.startswith(_UNDELIVERED):
         message.undelivered = packet.comment.removeprefix(_UNDELIVERED)
     return RecordedMessage(message, packet.lost, envelope.welcome)

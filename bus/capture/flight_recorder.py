@@ -23,6 +23,7 @@ from typing import Any
 from covey.bus.codec import MAX_BATCH_ITEMS, is_valid_envelope
 from covey.bus.messages import RESPONSE_KINDS, Envelope
 from covey.bus.routine import PLAIN, ROUTINE_CAUSES, is_routine_traffic
+from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
 
 from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
@@ -136,13 +137,13 @@ class Recorder:
         else:  # A missing trace id would begin with the caller's address.
             caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
             cause = causes[0] if causes else caller
-            is_routine = cause.startswith(ROUTINE_CAUSES[self._classes.get(envelope.topic, PLAIN)])
+            traffic_class = self._classes.get(envelope.topic.removesuffix(START_SUFFIX), PLAIN)
+            is_routine = cause.startswith(ROUTINE_CAUSES[traffic_class])
         ring = self._users
         if is_routine:
             ring = self._routine
             if envelope.ids or envelope.kind in RESPONSE_KINDS:  # Heartbeats and replication have no response.
                 self._faults.observe(envelope, entry)
-            if envelope.kind in RESPONSE_KINDS:
                 self._add_to_counts(envelope)
         ring.newest.append(entry)
         ring.newest_bytes += len(entry.envelope_frame) + body_size + ENTRY_OVERHEAD_BYTES
@@ -155,17 +156,24 @@ class Recorder:
         if not is_valid_envelope(envelope):  # Messages that the broker rejects are captured too.
             return False
         caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
-        items = zip(_list_item_topics(envelope), cycle(envelope.causes or ("",)))
+        topics = [topic.removesuffix(START_SUFFIX) for topic in _list_item_topics(envelope)]
+        items = zip(topics, cycle(envelope.causes or ("",)))
         return all(is_routine_traffic(self._classes.get(topic, PLAIN), cause or caller) for topic, cause in items)
 
     def _add_to_counts(self, envelope: Envelope) -> None:
+        """Count calls when the latency histograms do: a stream at its start, and any other call at its response."""
+        topics = _list_item_topics(envelope)
+        if envelope.kind in RESPONSE_KINDS:
+            counted = [topic for topic in topics if not is_stream(topic)]
+        else:
+            counted = [topic.removesuffix(START_SUFFIX) for topic in topics if is_stream(topic)]
         counts = self._routine_responses
-        for topic in map(without_user_label, _list_item_topics(envelope)):
+        for topic in map(without_user_label, counted):
             if topic in counts or len(counts) < MAX_COUNTED_TOPICS:
                 counts[topic] += 1
 
     def count_routine_responses(self) -> Counter[str]:
-        """Return how many responses it has stored as routine, by topic."""
+        """Return how many responses it has stored as routine, by topic. A stream's start counts as its response."""
         self._sort_into_stores()
         return self._routine_responses
 

@@ -13,7 +13,7 @@ from covey.bus.headers import check_received_headers, decoded_size
 from covey.bus.messages import Envelope, Kind, NodeInfo
 from covey.bus.previous_release import traffic_class_of
 from covey.bus.routine import PLAIN, ROUTINE, is_fault, is_routine_traffic
-from covey.bus.streams import is_stream
+from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import without_user_label
 from covey.errors import Malformed, TooLarge
 
@@ -184,7 +184,7 @@ class CapturedMessage:
             if envelope.causes:  # There is one for each item, or one for all.
                 trace_id = envelope.causes[min(index, len(envelope.causes) - 1)] or trace_id
             size = self.size // self.count if item is None else len(bytes(item) if type(item) is msgspec.Raw else item)
-            traffic_class = self.traffic_classes.get(topic, PLAIN)
+            traffic_class = self.traffic_classes.get(topic.removesuffix(START_SUFFIX), PLAIN)
             records.append(
                 Record(
                     at=self.at,

@@ -5,7 +5,7 @@ A local provider declares the classes of its methods in its hello. Those of othe
 
 from collections.abc import Callable, Mapping
 
-from covey.bus.routine import PLAIN, ROUTINE, ROUTINE_CAUSES, ROUTINE_TOPICS
+from covey.bus.routine import CHECKS, PLAIN, ROUTINE, ROUTINE_CAUSES, ROUTINE_TOPICS
 from covey.bus.transport.priorities import USER_LABEL, is_for_user
 
 MAX_TOPICS = 1000
@@ -13,7 +13,10 @@ MAX_TOPICS = 1000
 
 
 class TrafficClasses:
-    """The class of each topic that is not plain. It outlasts the provider, as the flight recorder's messages do."""
+    """The class of each topic that is not plain. It outlasts the provider, as the flight recorder's messages do.
+
+    A stream's class is under its method's topic, without `START_SUFFIX`.
+    """
 
     def __init__(self, is_reserved: Callable[[str], bool] = lambda topic: False) -> None:
         self.by_topic = dict.fromkeys(ROUTINE_TOPICS, ROUTINE)
@@ -53,7 +56,7 @@ class TrafficClasses:
 
         It says nothing of a component, whose name nobody can take, or of a class that replies do not always have.
         """
-        if topic in self.of_programs and "" in ROUTINE_CAUSES[self.by_topic[topic]]:
+        if topic in self.of_programs and self.by_topic[topic] != CHECKS:
             self._forget(topic)
 
     def _forget(self, topic: str) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind, Role
-from covey.bus.routine import CHECKS, ROUTINE, WAITING
+from covey.bus.routine import CHECKS, PLAIN, ROUTINE, WAITING
 from covey.bus.rpc.calls.batching import Outbox
 from covey.bus.rpc.calls.long_polls import LongPolls
 from covey.bus.rpc.calls.lost_sends import LostSends
@@ -25,7 +25,7 @@ from covey.bus.rpc.calls.summed_log import SummedLog
 from covey.bus.rpc.header_context import NO_HEADERS, current_headers
 from covey.bus.rpc.middleware import Message, Wrapping
 from covey.bus.rpc.timing.deadlines import Deadlines
-from covey.bus.streams import PROVIDER_PREFIX
+from covey.bus.streams import PROVIDER_PREFIX, START_SUFFIX
 from covey.bus.transport.priorities import is_for_user, serves_cluster, without_user_label
 from covey.bus.values.secret_values import remember_marked
 from covey.errors import (
@@ -84,9 +84,6 @@ _CONCURRENCY_SHARES = {Role.LOOK: 0.5, Role.OPERATOR: 1.0, Role.ADMIN: 1.0, Role
 REQUEST, REPLY, ERROR, *_ = Kind  # Looking up an enum member costs as much as a function call.
 LOOK, COMPONENT = Role.LOOK, Role.COMPONENT
 
-_MARKED_CLASSES = frozenset({ROUTINE, WAITING, CHECKS})
-"""The traffic classes that responses carry, so that the broker of a caller on another node learns them."""
-
 _PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, dict, list, tuple})
 """Result types that are known not to be awaitable."""
 
@@ -123,7 +120,9 @@ class RequestDispatcher:
         self._running: dict[int, _Running] = {}
         self._running_count = 0  # The requests in `_running`, except long polls; a batch handler has several.
         self._long_polls = LongPolls()
-        self._marks: dict[str, str] = {}  # The marked traffic classes of the methods that have been called, by topic.
+        # The traffic classes other than plain of the methods that have been called, by topic. Responses carry them, so
+        # that the broker of a caller on another node learns them.
+        self._marks: dict[str, str] = {}
         self._waiting = WaitingRequests()
         self._lost_sends = LostSends()
         self._timeouts = TimeoutLog("handlers that ran out of time")
@@ -156,8 +155,8 @@ class RequestDispatcher:
         except CoveyError as error:
             self.reject(envelope, error)
             return
-        if verb.traffic_class in _MARKED_CLASSES and envelope.topic not in self._marks:
-            self._marks[f"{name}.{verb.name}"] = verb.traffic_class
+        if verb.traffic_class != PLAIN and envelope.topic not in self._marks:
+            self._marks[f"{name}.{verb.name}{START_SUFFIX if verb.is_stream else ''}"] = verb.traffic_class
         # Only async handlers have a limit, but the first request of a batch may show that its handler is one.
         limit = _concurrency_limit(service, envelope) if verb.is_async or envelope.count > 1 else 0
         make_request = request_factory(envelope) if verb.signature.takes_request else None

@@ -25,6 +25,7 @@ from covey.bus.peers.endpoints import (
     TrySend,
     count_malformed,
 )
+from covey.bus.streams import START_SUFFIX
 from covey.bus.transport.compression import MAX_UNCOMPRESSED_BYTES, compress
 from covey.bus.transport.counted_names import CountedNames
 from covey.bus.transport.priorities import SMALL_BYTES, mixed_topic
@@ -123,7 +124,7 @@ class Responses:
             self._counters["replies"] += count
             return self._locator.handle_probe_responses(envelope, body, now)
 
-        if envelope.request_ids or pending.topic in self._traffic_classes.of_programs:
+        if envelope.request_ids or pending.topic.removesuffix(START_SUFFIX) in self._traffic_classes.of_programs:
             self._learn_traffic_classes(envelope, entries)
         if envelope.abouts or (count > 1 and len({entry.topic for entry in set(entries) if entry}) > 1):
             variants, variant_indexes = self._describe_mixed_batch(envelope, [entry for entry in entries if entry], now)
@@ -144,10 +145,11 @@ class Responses:
         for pending, mark in zip_longest(entries, envelope.request_ids):
             if pending is None or not pending.topic.startswith(f"{pending.destination.partition('@')[0]}."):
                 continue
+            topic = pending.topic.removesuffix(START_SUFFIX)
             if mark:
-                self._traffic_classes.learn(pending.topic, mark)
+                self._traffic_classes.learn(topic, mark)
             elif envelope.kind is REPLY:  # An error may come from a broker, or precede the choice of a method.
-                self._traffic_classes.learn_unmarked(pending.topic)
+                self._traffic_classes.learn_unmarked(topic)
 
     def _send(
         self,

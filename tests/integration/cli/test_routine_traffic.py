@@ -136,6 +136,69 @@ def test_a_declared_method_is_routine_on_both_nodes_unless_it_fails(cluster):
         assert (histograms["shop.health"].routine, histograms["shop.order"].routine) == (3, 0)
 
 
+def test_a_method_that_is_never_routine_is_shown_on_both_nodes_within_a_poll(cluster):
+    caller, provider = nodes = cluster(2)
+
+    @covey.verb(routine="never")
+    def declared() -> None:
+        pass
+
+    async def call_in_poll(handler):
+        async with provider.bus.serve("shop", {"audit": handler}):
+            with covey.polling(caller.bus):
+                await caller.bus.call("shop", "audit", node=2)
+
+    for handler, lines in [(declared, [("audit", "ok")]), (lambda: None, [])]:
+        caller.run(call_in_poll(handler))
+        for each in nodes:
+            records = [record for record in each.run(read_recorder(each.bus)) if record.topic == "shop.audit"]
+            assert list_lines(records) == lines
+
+
+def test_a_stream_has_its_methods_class_on_both_nodes(cluster):
+    caller, provider = nodes = cluster(2)
+
+    async def plain():
+        yield 1
+
+    @covey.verb(routine=True)
+    async def health():
+        yield 1
+
+    @covey.verb(long_poll=True)
+    async def changes():
+        yield 1
+
+    async def read_all():
+        methods = {"plain": plain, "health": health, "changes": changes}
+        async with provider.bus.serve("shop", methods):
+            for method in methods:
+                async with caller.bus.stream("shop", method, node=2) as items:
+                    assert [item async for item in items] == [1]
+
+    caller.run(read_all())
+    for each in nodes:
+        records = [record for record in each.run(read_recorder(each.bus)) if record.topic.startswith("shop.")]
+        assert list_lines(records) == [("shop.plain/stream", "ok")]
+        histograms = each.run(call_broker(each.bus).latencies())
+        assert (histograms["shop.health"].routine, histograms["shop.plain"].routine) == (1, 0)
+        assert (histograms["shop.changes"].long_poll, histograms["shop.plain"].long_poll) == (True, False)
+
+
+@on_node
+async def test_a_routine_stream_is_counted_when_it_starts(node):
+    """`top` compares that count with the histogram, which has the stream from its start."""
+
+    @covey.verb(routine=True)
+    async def health():
+        yield 1
+        await asyncio.Future()
+
+    async with node.bus.serve("shop", {"health": health}), node.bus.stream("shop", "health") as items:
+        assert await anext(items) == 1
+        assert (await call_broker(node.bus).latencies())["shop.health"].routine == 1
+
+
 @on_node
 async def test_a_method_is_routine_only_while_its_own_service_says_so(node):
     @covey.verb(routine=True)
