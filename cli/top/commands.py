@@ -45,7 +45,7 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
     import asyncio
 
     stream = Stream(settings())
-    hides_routine = is_terminal(stream) and not routine and recording is None
+    hides_routine = is_terminal(stream) and not routine
     is_table = stream.output_format == "table"
     screen = count is None and is_table and sys.stdin.isatty() and sys.stderr.isatty()
     if screen:
@@ -78,7 +78,7 @@ def command(every: float, count: int | None, recording: str | None, long_polls: 
     if recording is not None:
         from .playback import RecordingSampler
 
-        sampler = RecordingSampler(recording, every, long_polls=long_polls)
+        sampler = RecordingSampler(recording, every, hides_routine=hides_routine, long_polls=long_polls)
         # `asyncio.run` would postpone Ctrl-C until a blocking read of the recording has returned.
         with asyncio.Runner() as runner:
             return runner.get_loop().run_until_complete(show(sampler.sample, 0.0))

@@ -4,11 +4,13 @@ A recording's header holds the state when the file was created. Flight recorder 
 them the state is unknown until an event reports it.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from covey.bus.routine import WAITING
+from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.text.timestamps import format_time
 from covey.cli.tap.sources.brokers import Histograms
 from covey.cli.tap.sources.recordings import read_messages
@@ -54,14 +56,24 @@ class _State(msgspec.Struct):
     nodes: dict[int, str] = {}
 
 
+class _SampleCalls(msgspec.Struct):
+    """What the histograms do not tell about the calls of one sample, by the topics of their methods."""
+
+    started_streams: Counter[str] = msgspec.field(default_factory=Counter)
+    long_polls: set[str] = set()
+    not_routine: set[str] = set()
+
+
 class RecordingSampler:
     """Produces one sample per `seconds` of a recording."""
 
-    def __init__(self, file: str, seconds: float, *, long_polls: bool = True) -> None:
+    def __init__(self, file: str, seconds: float, *, hides_routine: bool = False, long_polls: bool = True) -> None:
         from covey.bus.server.routing.latencies import Latencies
 
         self._seconds = seconds
+        self._hides_routine = hides_routine
         self._long_polls = long_polls
+        self._calls = _SampleCalls()
         self._latencies = Latencies()
         self._pending_requests: dict[tuple[str, int], Record] = {}
         self._resources: dict[str, Reading] = {}
@@ -97,6 +109,7 @@ class RecordingSampler:
             while at >= until:
                 yield self._make_sample(until, histograms, values)
                 histograms, values = self._latencies.state(), dict(self._resources)
+                self._calls = _SampleCalls()
                 until += self._seconds
             for record in recorded.message.records:
                 self._process(record)
@@ -104,15 +117,16 @@ class RecordingSampler:
             yield self._make_sample(at, histograms, values)
 
     def _process(self, record: Record, from_header: bool = False) -> None:
-        if record.traffic_class == WAITING and not self._long_polls:
-            # A broker may have learnt the class only from this response, so that the request is pending.
-            self._pending_requests.pop((record.destination, record.id), None)
-        elif record.kind == "request" and record.id:
+        if record.kind == "request" and record.id:
             self._pending_requests[record.source, record.id] = record
+            if is_stream(record.topic):
+                self._calls.started_streams[record.topic.removesuffix(START_SUFFIX)] += 1
+                self._classify(record)
         elif record.kind in ("reply", "error"):
             request = self._pending_requests.pop((record.destination, record.id), None)
             if request is not None:
                 self._latencies.record_response(record.topic, record.at - request.at, 1, record.kind == "error")
+                self._classify(record)  # A broker may have learnt the class only from this response.
                 if (
                     record.topic.startswith(_CONTROLLER_TOPICS)
                     and record.topic.endswith(".read")
@@ -123,6 +137,13 @@ class RecordingSampler:
             not from_header or record.topic not in self._last_events
         ):  # A header lists the newest event first.
             self._last_events[record.topic] = record
+
+    def _classify(self, record: Record) -> None:
+        topic = record.topic.removesuffix(START_SUFFIX)
+        if record.traffic_class == WAITING:
+            self._calls.long_polls.add(topic)
+        elif not record.is_routine:
+            self._calls.not_routine.add(topic)
 
     def _record_read(self, request: _ReadRequest | None, response: _ReadResponse | None) -> None:
         if request and response:
@@ -139,16 +160,41 @@ class RecordingSampler:
 
         state = _body(self._last_events.get(STATE_TOPIC), _State) or _State()
         for key in [key for key, item in self._pending_requests.items() if 0 < item.budget < at - item.at]:
-            self._latencies.record_unanswered(self._pending_requests.pop(key).topic, 1)
-        return {
+            request = self._pending_requests.pop(key)
+            self._latencies.record_unanswered(request.topic, 1)
+            self._classify(request)
+        rows = self._with_streams(request_rates(self._latencies.state(), histograms, self._seconds))
+        sample: Sample = {
             "at": format_time(at),
             "cluster": state.node.cluster_name or None,
             "state": self._last_text("dcm.state", "state"),
             "registry": self._last_text("registry.phase", "phase"),
             "nodes": self._nodes({**state.nodes, state.node.number: state.node.name}),
-            "services": request_rates(self._latencies.state(), histograms, self._seconds),
+            "services": [row for row in rows if not self._is_hidden(row)],
             "resources": mark_changes(self._resources, values),
         }
+        if self._hides_routine:
+            sample["routine"] = [row for row in rows if self._is_hidden(row)]
+        return sample
+
+    def _with_streams(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Add the rates of streams. They have no latency, since the confirmation of a start is never captured."""
+        by_topic = {row["topic"]: row for row in rows}
+        for topic, count in self._calls.started_streams.items():
+            empty = {"topic": topic, "rate": 0.0, "p50_ms": None, "p99_ms": None, "errors": 0, "unanswered": 0}
+            by_topic.setdefault(topic, empty)["rate"] = round(count / self._seconds, 1)
+        return sorted(by_topic.values(), key=lambda row: -row["rate"])
+
+    def _is_hidden(self, row: Mapping[str, Any]) -> bool:
+        """Whether a method is left out of this sample, by the rules of `LiveSampler`."""
+        is_long_poll = row["topic"] in self._calls.long_polls
+        if not self._hides_routine:
+            return is_long_poll and not self._long_polls
+        if row["errors"] or row["unanswered"]:
+            return False
+        if is_long_poll:
+            return not self._long_polls
+        return row["topic"] not in self._calls.not_routine
 
     def _nodes(self, names: Mapping[int, str]) -> list[dict[str, Any]]:
         """Return the known nodes with their state in the latest view."""

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
+from covey.bus.routine import NEVER, PLAIN, POLL_PREFIX, ROUTINE, WAITING
 from covey.cli.top.playback import RecordingSampler
 from support.bus.fake_tap import record
 from support.bus.samples import tap_state
@@ -56,7 +57,45 @@ def test_a_long_stream_is_not_a_slow_call(covey: Any, recording: str, layout: st
 
 async def test_top_finds_no_latency_and_no_failure_in_a_long_stream(recording: str) -> None:
     sampler = RecordingSampler(recording, 600)
-    topics = set()
+    rows = []
     while sample := await sampler.sample():
-        topics |= {row["topic"] for row in sample["services"]}
-    assert topics == {"logs.size"}
+        rows += [(row["topic"], row["p50_ms"] is None, row["errors"], row["unanswered"]) for row in sample["services"]]
+    stream = ("logs.tail", True, 0, 0)
+    assert rows == [stream, ("logs.size", False, 0, 0), stream]
+
+
+@pytest.mark.parametrize(
+    ("hides_routine", "long_polls", "hidden"),
+    [
+        (True, False, {"health", "polled", "wait", "ticks", "changes"}),
+        (True, True, {"health", "polled", "ticks"}),
+        (False, False, {"wait", "changes"}),
+        (False, True, set()),
+    ],
+)
+async def test_top_hides_the_same_calls_and_streams_as_on_a_live_node(
+    tmp_path: Path, hides_routine: bool, long_polls: bool, hidden: set[str]
+) -> None:
+    calls = [
+        ("order", PLAIN, "user", "reply"),
+        ("health", ROUTINE, "user", "reply"),
+        ("sick", ROUTINE, "user", "error"),
+        ("polled", PLAIN, POLL_PREFIX, "reply"),
+        ("audit", NEVER, POLL_PREFIX, "reply"),
+        ("wait", WAITING, "user", "reply"),
+        ("tail/stream", PLAIN, "user", "reply"),
+        ("ticks/stream", ROUTINE, "user", "reply"),
+        ("changes/stream", WAITING, "user", "reply"),
+    ]
+    segments = Segments(tmp_path / "a.pcapng")
+    segments.open({1: tap_state(1)})
+    for number, (method, traffic_class, cause, outcome) in enumerate(calls, 1):
+        for kind, *route in [("request", "client-9@1", "shop"), (outcome, "client-7@1", "client-9@1")]:
+            fields = (kind, *route, f"shop.{method}", number, cause, 1, b"\xc0")
+            segments.write(Record(1_700_000_000.0, 1, "out", *fields, declared_class=traffic_class))
+    segments.close()
+    sampler = RecordingSampler(str(segments.paths[0]), 1, hides_routine=hides_routine, long_polls=long_polls)
+    sample = await sampler.sample()
+    assert sample is not None
+    shown = {method.removesuffix("/stream") for method, *_ in calls} - hidden
+    assert {row["topic"]: row["rate"] for row in sample["services"]} == {f"shop.{method}": 1.0 for method in shown}
