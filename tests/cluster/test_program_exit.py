@@ -213,9 +213,10 @@ def test_a_block_that_ends_otherwise_affects_only_itself(bus: covey.SyncConnecti
 
 # Each handler forks a child that ends in the given way, and returns that child's exit status.
 FORKING = """
-import asyncio, contextlib, os, sys, time
+import asyncio, contextlib, os, sys, time, warnings
 import covey
 
+warnings.filterwarnings("ignore", ".*use of fork")  # The parent's warning could appear within a line of the child.
 kind, name = sys.argv[1:]
 parent = os.getpid()
 

@@ -287,6 +287,7 @@ QUESTIONS = {
     "plugin dev": Question("--pdb", says="terminal"),
     "plugin purge": Question("gpu"),
     "queue rm": Question("mail --all", before="covey queue put mail"),
+    "queue unsubscribe": Question("audit 'order.*'", before="covey queue subscribe audit 'order.*'"),
     "registry accept-rollback": Question(""),
     "registry delete": Question("--prefix /app/kept/"),
     "registry force": Question(
