@@ -86,7 +86,7 @@ class BodyHandler:
         self._is_empty = is_empty
         signature = covey.HandlerSignature(function)
         self.is_async = signature.is_async
-        self._limit_result = signature.result_limiter()
+        self._limit_result = signature.result_limiter() if context_name == "job" else None  # An event has no result.
         first = next(iter(signature.parameters), None)
         is_first_context = first == context_name and (
             is_empty or signature.annotation(context_name) in (covey.RunningJob, covey.Event)
@@ -125,22 +125,22 @@ class BodyHandler:
         """The function's name, for messages."""
         return getattr(self.function, "__qualname__", repr(self.function))
 
-    def check_body(self, body: Any) -> None:
-        """Raise BadArguments unless the function takes this body."""
+    def check_body(self, body: Any) -> Any:
+        """Return a body as the function would get it; raises BadArguments unless the function takes it."""
         if body is None and (self._is_empty or self._validate is None):
-            return
+            return None
         if self._validate is None:
             raise covey.BadArguments(f"{self.name} takes no body")
-        self._validate(body)
+        return self._validate(body)
 
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
         result = self._call_function(body, context)
         if self._limit_result is None:
             return result
-        return (
-            _limit_when_done(self._limit_result, result) if inspect.iscoroutine(result) else self._limit_result(result)
-        )
+        if inspect.iscoroutine(result):
+            return _limit_when_done(self._limit_result, result)
+        return self._limit_result(result)
 
     def _call_function(self, body: Any, context: object) -> Any:
         keywords = {self._context_name: context} if self._context_name else {}

@@ -11,6 +11,7 @@ import covey
 
 from .handler import BodyHandler, bind_bus
 from .listing import QUEUE_SERVICE
+from .secret_bodies import wrap_secrets
 
 type _TakesBusFirst[Body] = (
     Callable[Concatenate[covey.Connection, Body, ...], object]
@@ -91,7 +92,7 @@ class _Put:
             raise covey.UsageError(f"{self._handler.name} handles several queues", "use bus.queue(NAME).put")
         try:
             with suppress(TypeError):  # `Queue.put` explains a body that cannot be encoded.
-                self._handler.check_body(body)
+                body = wrap_secrets(body, self._handler.check_body(body))
         except covey.BadArguments as error:
             error.failed_call = f"{QUEUE_SERVICE}.put"  # A method's caller must not take it for its own mistake.
             error.may_have_run = False

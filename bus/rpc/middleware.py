@@ -5,7 +5,6 @@ in the context in which they were entered, whichever task ends the message, and 
 """
 
 import asyncio
-import logging
 import warnings
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
@@ -16,12 +15,13 @@ from typing import Any, Literal
 import msgspec
 from covey.bus.headers import check_headers
 from covey.bus.messages import Role
+from covey.config.secrets.scrubbed_log import get_scrubbed_logger
 from covey.errors import CoveyError, InternalError, UsageError
 
 from .contexts import run_in_context
 from .header_context import current_headers, explicit_headers, skips_middleware
 
-log = logging.getLogger(__name__)
+log = get_scrubbed_logger(__name__)
 
 Direction = Literal["outgoing", "incoming"]
 Manager = AbstractContextManager[object] | AbstractAsyncContextManager[object]

@@ -19,7 +19,7 @@ import msgspec
 from covey.bus.annotations import unresolved_error
 from covey.errors import Malformed, UsageError
 
-from . import pydantic_types, registered_types, secret_values, stand_ins, unset_fields
+from . import pydantic_types, registered_types, secret_values, stand_ins, stray_records, unset_fields
 from .arrays import dtypes, fitting, packing
 from .model_input import find_preparer, read_options
 from .model_output import sends_computed_fields
@@ -115,6 +115,7 @@ def encode(value: Any, sends_secrets: bool = False) -> Any:
         dump, layout = found
         fields = dump(value)
         if limit_dump:
+            stray_records.find_record_check(cls)(value)  # pydantic does not check a class that it does not know.
             fields = limit_dump(fields)
         if layout.nested or (layout.optional and not layout.optional_names <= value.model_fields_set):
             fields = unset_fields.mark(value, fields)
@@ -136,8 +137,25 @@ def _find_dump(cls: Any, is_result: bool) -> tuple[Callable[[Any], Any], unset_f
     # Computed fields are only for results: as an argument, such a field would be an unknown one.
     options = {"by_alias": True, "round_trip": not (is_result and sends_computed_fields(cls))}
     if is_model(cls) and _overrides(cls, "model_dump"):
-        return partial(_call_model_dump, cls, options), unset_fields.read_layout(cls)
-    return partial(cls.__pydantic_serializer__.to_python, **options), unset_fields.read_layout(cls)
+        dump = partial(_call_model_dump, cls, options)
+        dump_result = partial(_check_and_dump, cls, dump)
+    else:
+        dump = partial(cls.__pydantic_serializer__.to_python, **options)
+        dump_result = partial(_dump_result, cls, dump)
+    return dump_result if is_result else dump, unset_fields.read_layout(cls)
+
+
+def _dump_result(cls: Any, dump: Callable[..., Any], value: Any) -> Any:
+    """Dump a result. With only a warning, pydantic would dump a field's value whole if that has another type."""
+    try:
+        return dump(value, warnings="error")
+    except ValueError:  # The error quotes the data, and is also raised for a mismatch that is harmless.
+        pass
+    return _check_and_dump(cls, dump, value)
+
+
+def _check_and_dump(cls: Any, dump: Callable[[Any], Any], value: Any) -> Any:
+    return dump(stray_records.find_record_check(cls)(value))
 
 
 def _call_model_dump(cls: Any, options: dict[str, Any], value: Any) -> Any:
@@ -244,7 +262,8 @@ def _find_model_validator(cls: Any) -> Callable[..., Any] | None:
         validate = cls.model_validate if is_overridden else cls.__pydantic_validator__.validate_python
         validate = partial(validate, **read_options(cls))
         prepare = find_preparer(cls, partial(stand_ins.convert_part, hook=decode))
-        return (lambda data: validate(prepare(data))) if prepare else validate
+        prepare_and_validate = (lambda data: validate(prepare(data))) if prepare else validate
+        return stand_ins.remembering_secrets(cls, prepare_and_validate)
     except Exception as error:  # The model may refer to a class that is not defined.
         raise explain_failure(cls.__name__, error) from None
 

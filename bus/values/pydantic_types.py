@@ -318,7 +318,9 @@ def _discriminator_of(field: Any) -> list[Any]:
     from pydantic import Discriminator
 
     chooser = field.discriminator
-    return [] if chooser is None else [Discriminator(chooser) if isinstance(chooser, str) else chooser]
+    if chooser is None:
+        return []
+    return [Discriminator(chooser) if isinstance(chooser, str) else chooser]
 
 
 def _read_field(name: str, hint: Any, default: Any, is_required: bool) -> RecordField:

@@ -15,10 +15,11 @@ def needs_walk(annotation: Any) -> bool:
     parts = list_parts(annotation)
     for part in parts:  # The list grows meanwhile.
         parts += [each for bound in _list_bounds(part) for each in list_parts(bound) if each not in parts]
-    return any(_is_users_record(part) or has_serializer(part) or is_secret(part) for part in parts)
+    return any(is_users_record(part) or has_serializer(part) or is_secret(part) for part in parts)
 
 
-def _is_users_record(part: Any) -> bool:
+def is_users_record(part: Any) -> bool:
+    """Whether this is a record that covey does not define."""
     # covey's own results are sent whole, because a node passes on the fields that a later release has added.
     return is_record(part) and not class_of(part).__module__.startswith(_OWN_PACKAGES)
 
@@ -73,6 +74,20 @@ def admits(member: Any, cls: type) -> bool:
     if declared is Any or not isinstance(declared, type) or is_protocol(declared):
         return True
     return declared in cls.__mro__ or (cls is int and declared is float)
+
+
+def make_mismatch(value: Any, members: list[Any], problems: list[str]) -> TypeError:
+    """Return the error for a value that fits none of these alternatives. It does not quote the value."""
+    message = f"a value of type {type(value).__name__} does not fit the annotation"
+    if members:
+        message += " " + " | ".join(map(_spell, members))
+    return TypeError(f"{message}: {'; '.join(problems)}" if problems else message)
+
+
+def _spell(member: Any) -> str:
+    if member is type(None):
+        return "None"
+    return member.__name__ if isinstance(member, type) else str(member)
 
 
 def list_item_types(container: Any, length: int) -> list[Any]:

@@ -2,7 +2,8 @@
 
 A value that stands for a record is sent as that record, whatever its own class. pydantic converts it to one of its
 classes, and any other record takes its fields from it. A record or container that fits nothing in the annotation raises
-TypeError, whose message has no data. An annotation without records, serializers and secrets needs no walk.
+TypeError, whose message has no data. An annotation without records, serializers and secrets changes nothing, so its
+value is only checked by `stray_records`.
 """
 
 from collections import deque
@@ -12,7 +13,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from . import models, registered_types, stand_ins
+from . import models, registered_types, stand_ins, stray_records
 from .model_input import find_preparer
 from .pydantic_types import (
     RecordField,
@@ -36,6 +37,7 @@ from .result_annotations import (
     is_secret,
     list_exclusions,
     list_item_types,
+    make_mismatch,
     needs_walk,
 )
 
@@ -46,9 +48,9 @@ _ALWAYS_KEPT = (type(None), msgspec.Raw, models.DeclaredModel, BaseException, Aw
 
 
 def find_limiter(annotation: Any) -> Limit | None:
-    """Return the function that gives the value to send for a result of this type, unless that is always the result."""
+    """Return the function that gives the value to send for a result of this type, unless every result is sent whole."""
     limiter = _Limiter([annotation])
-    return limiter.limit if limiter.is_needed else None
+    return limiter.limit if limiter.is_needed else stray_records.find_check([annotation])
 
 
 class _Limiter:
@@ -74,11 +76,13 @@ class _Limiter:
     def limit(self, value: Any) -> Any:
         cls = type(value)
         if cls not in self._by_class:
-            self._by_class[cls] = self._choose(cls) if self.is_needed else _keep
+            self._by_class[cls] = self._choose(cls)
         return self._by_class[cls](value)
 
     def _choose(self, cls: type) -> Limit:
         """Return how to limit the instances of a class."""
+        if not self.is_needed:
+            return stray_records.find_check(self._members) or _keep
         for member in filter(has_serializer, self._members):
             if admits(member, cls) or (len(self._members) == 1 and not issubclass(cls, _ALWAYS_KEPT)):
                 return _make_serializer(member)
@@ -110,12 +114,7 @@ class _Limiter:
                 return record.convert(value)
             except TypeError as problem:
                 problems.append(str(problem))
-        raise self._mismatch(value, problems)
-
-    def _mismatch(self, value: Any, problems: list[str]) -> TypeError:
-        declared = " | ".join(member.__name__ if isinstance(member, type) else str(member) for member in self._members)
-        message = f"a value of type {type(value).__name__} does not fit the annotation {declared}"
-        return TypeError(f"{message}: {'; '.join(problems)}" if problems else message)
+        raise make_mismatch(value, self._members, problems)
 
     @cached_property
     def _values(self) -> _Limiter:
@@ -129,10 +128,10 @@ class _Limiter:
     def _limit_list(self, items: Any) -> Any:
         if not any(class_of(each) is tuple for each in self._lists):
             limiter = self._find_item_limiter([(get_args(each) or [Any])[0] for each in self._lists])
-            return list(map(limiter.limit, items)) if limiter.is_needed else items
+            return list(map(limiter.limit, items))
         shapes = [list_item_types(each, len(items)) for each in self._lists]
         if not (fitting := [shape for shape in shapes if len(shape) == len(items)]):
-            raise self._mismatch(items, [f"its length is {len(items)}"])
+            raise make_mismatch(items, self._members, [f"its length is {len(items)}"])
         return [self._find_item_limiter(types).limit(item) for item, *types in zip(items, *fitting, strict=True)]
 
     def _find_item_limiter(self, types: list[Any]) -> _Limiter:
@@ -212,8 +211,14 @@ class _RecordLimiter:
         """Whether msgspec sends an instance of exactly this class as it is declared."""
         return not any(needs_walk(field.annotation) or list_exclusions(field) for field in self.fields)
 
+    @cached_property
+    def _check_fields(self) -> Limit:
+        return stray_records.find_record_check(self._record)
+
     def _limit_attributes(self, value: Any) -> Any:
-        return value if type(value) is self.cls and self._is_plain else self._limit_fields(self.read(value))
+        if type(value) is self.cls and self._is_plain:
+            return self._check_fields(value)
+        return self._limit_fields(self.read(value))
 
     def _limit_fields(self, found: dict[str, Any]) -> Any:
         is_list = is_sent_as_list(self.cls)

@@ -8,6 +8,7 @@ job on in decoded form too, so that job also has the header `SECRET_HEADER`.
 import base64
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -68,6 +69,20 @@ def remember_marked(item: bytes) -> None:
     for part in islice(_split(item), MAX_SCANNED_VALUES):
         if part[:3] in _PLACEHOLDERS:
             remember_secret(part[5:], "caller")
+
+
+def remember_within[Value](value: Value) -> Value:
+    """Like `remember_marked` for a validated value, whose secrets may have come as plain text. Returns the value."""
+    with suppress(OverflowError, RecursionError):  # A validator can return what no message could hold.
+        msgspec.msgpack.encode(value, enc_hook=_remember_part)
+    return value
+
+
+def _remember_part(part: Any) -> object:
+    """An `enc_hook` that lets msgspec walk the fields of models too."""
+    if hasattr(part, "get_secret_value"):
+        remember_secret(part.get_secret_value(), "caller")
+    return vars(part) if hasattr(part, "__pydantic_fields__") else None
 
 
 def hide_marked(item: bytes) -> bytes:

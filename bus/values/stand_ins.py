@@ -5,7 +5,6 @@ msgspec ignores pydantic's constraints and refuses many unions, but it passes an
 stays as it is, and so does a model, for which msgspec calls the hook anyway.
 """
 
-import logging
 import sys
 from annotationlib import ForwardRef
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from typing import Any
 
 import msgspec
 from covey.bus.annotations import unresolved_error
+from covey.config.secrets.scrubbed_log import get_scrubbed_logger
 from covey.errors import CoveyError, InternalError, UsageError
 
 from .ambiguous_unions import refuse_ambiguous_unions
@@ -24,6 +24,7 @@ from .pydantic_types import (
     alias_target,
     cache_by_annotation,
     class_of,
+    has_secrets,
     is_record,
     is_refused_by_msgspec,
     is_union,
@@ -31,8 +32,9 @@ from .pydantic_types import (
     map_arguments,
     needs_pydantic,
 )
+from .secret_values import remember_within
 
-log = logging.getLogger(__name__)
+log = get_scrubbed_logger(__name__)
 
 DecodeHook = Callable[[Any, Any], Any]
 
@@ -91,8 +93,14 @@ def _make_stand_in(annotation: Any, hook: DecodeHook) -> StandIn:
         validate = make_validator(annotation, partial(convert_part, hook=hook))
     except PydanticUserError as error:
         raise UsageError(f"pydantic cannot validate {annotation}: {error.message}") from None
+    validate = remembering_secrets(annotation, validate)
     name = getattr(annotation, "__name__", "Union")
     return StandIn(name, (), {"original": annotation, "validate": partial(_run_validator, name, validate)})
+
+
+def remembering_secrets(annotation: Any, validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a validator that also has this process redact the secrets that it makes, if the annotation has any."""
+    return (lambda data: remember_within(validate(data))) if has_secrets(annotation) else validate
 
 
 def convert_part(annotation: Any, data: Any, hook: DecodeHook) -> Any:

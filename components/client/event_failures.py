@@ -5,7 +5,6 @@ and only to be counted and captured. It is addressed to the publisher, which tel
 """
 
 import asyncio
-import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,10 +14,11 @@ from covey.bus.messages import Kind
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.events.subscription import Event
 from covey.bus.rpc.services.service import current_cause
+from covey.config.secrets.scrubbed_log import get_scrubbed_logger
 from covey.errors import CoveyError, Failed
 from covey.plugins.tracebacks import PluginRoot, find_plugin_root, format_failure
 
-log = logging.getLogger(__name__)
+log = get_scrubbed_logger(__name__)
 
 MAX_REPORTS_PER_PERIOD = 5
 PERIOD_SECONDS = 1.0

@@ -11,6 +11,7 @@ from covey.bus.messages import Envelope
 from covey.bus.rpc.calls.summed_log import SummedLog
 from covey.bus.stacks import format_location, lines_of_error
 from covey.bus.transport.priorities import without_user_label
+from covey.config.secrets.scrubbed_log import get_scrubbed_logger
 from covey.errors import (
     BadArguments,
     CoveyError,
@@ -30,7 +31,7 @@ from covey.errors import (
 
 from .service import Verb
 
-log = logging.getLogger(__name__)
+log = get_scrubbed_logger(__name__)
 
 _HOST_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """Errors caused by the host, such as a full disk, rather than by a bug in the handler."""

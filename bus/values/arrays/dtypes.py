@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from types import UnionType
-from typing import Any, get_args, get_origin
+from typing import Any, Unpack, get_args, get_origin
 
 from covey.bus.values.pydantic_types import StandIn, alias_target
 
@@ -53,6 +53,23 @@ def has_scalar_type(array: Any, scalar_types: Sequence[Any]) -> bool:
     if array.dtype.kind == "m":  # numpy counts durations among the integers.
         return numpy.timedelta64 in scalar_types or numpy.generic in scalar_types
     return issubclass(array.dtype.type, tuple(scalar_types))
+
+
+def check_dimensions(array: Any, annotations: Sequence[Any]) -> Any:
+    """Return an array if one of these array types allows its number of dimensions; raises ValueError."""
+    allowed = list(map(_count_dimensions, annotations))
+    if None in allowed or array.ndim in allowed:
+        return array
+    raise ValueError(f"Expected a {allowed[0]}-dimensional array, got a {array.ndim}-dimensional one")
+
+
+def _count_dimensions(annotation: Any) -> int | None:
+    """Return the number of dimensions in `ndarray[tuple[int, int], ...]`, or None if that is not fixed."""
+    shape = (get_args(annotation) or [Any])[0]
+    shape = alias_target(shape) or shape
+    lengths = get_args(shape)
+    is_open = any(each is Ellipsis or get_origin(each) in (tuple, Unpack) for each in lengths)
+    return len(lengths) if get_origin(shape) is tuple and not is_open else None
 
 
 def require_array(value: Any, annotation: Any) -> Any:

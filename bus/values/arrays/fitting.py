@@ -80,7 +80,8 @@ def _choose_form(value: Any, alternatives: Alternatives) -> Any:
     takes_list = any(map(_takes_list, alternatives))
     if array_types and not (takes_list and isinstance(value, list)):
         try:
-            return dtypes.convert(value, [cls for each in array_types for cls in dtypes.read_scalar_types(each)])
+            array = dtypes.convert(value, [cls for each in array_types for cls in dtypes.read_scalar_types(each)])
+            return dtypes.check_dimensions(array, array_types)
         except ValueError:
             if not takes_list:
                 raise

@@ -18,11 +18,12 @@ from covey.bus.values.secret_values import secret_headers
 from covey.components.interfaces.queue import MAX_SECONDS, MAX_TRACEBACK_CHARACTERS, NO_BODY, Claim, JobError, Outcome
 from covey.config.fields.quantity_text import to_seconds
 from covey.config.secrets.known_secrets import scrub
+from covey.config.secrets.scrubbed_log import get_scrubbed_logger
 from covey.errors import BadArguments, CoveyError, Failed, InternalError, Retry, UsageError
 
 from .job_function import RunningJob
 
-log = logging.getLogger(__name__)
+log = get_scrubbed_logger(__name__)
 
 MAX_ERROR_CHARACTERS = 1000
 

@@ -61,6 +61,22 @@ async def test_a_secret_that_a_calls_error_quotes_is_redacted(folder: Path, kind
         assert "open-sesame" not in await read_tap(bus)
 
 
+@pytest.mark.parametrize("kind", [ValueError, covey.CoveyError])
+async def test_plain_text_for_a_secret_is_redacted_from_the_error_and_the_log(
+    folder: Path, kind: type[Exception], caplog: pytest.LogCaptureFixture
+) -> None:
+    def enter(password: SecretStr | None, others: list[Login]) -> None:
+        raise kind(f"{password.get_secret_value()} for {others[0].user}, {others[0].password.get_secret_value()}")
+
+    arguments = {"password": "hunter2", "others": [{"user": "anna", "password": "hunter3"}]}
+    async with cluster(folder, 1) as (bus,), bus.serve("vault", {"enter": enter}):
+        await bus.send("vault", "enter", arguments)
+        with pytest.raises(covey.CoveyError, match="<redacted> for anna, <redacted>"):
+            await bus.call("vault", "enter", arguments)
+    assert "<redacted> for anna, <redacted>" in caplog.text and "hunter" not in caplog.text
+    assert kind is covey.CoveyError or "Traceback" in caplog.text
+
+
 async def test_a_services_secret_arguments_are_hidden_even_after_it_has_gone(folder: Path) -> None:
     def enter(user: str, password: SecretStr | None, others: list[Login]) -> str:
         assert password is not None

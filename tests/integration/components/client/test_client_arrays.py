@@ -254,3 +254,22 @@ async def test_a_json_client_gets_lists_and_can_send_them_back(local: Any) -> No
         assert frame == b'{"pixels":[[0,1,2],[3,4,5]]}'
         await req.send_multipart([b"camera.read_dtype", frame])
         assert await req.recv_multipart() == [b"ok", b'"uint16"']
+
+
+type Image = np.ndarray[tuple[int, int], np.dtype[np.uint16]]
+
+
+class Photo(BaseModel, arbitrary_types_allowed=True):
+    image: np.ndarray[tuple[int, int], np.dtype[np.uint16]]
+
+
+@pytest.mark.parametrize("line", [PIXELS[0], [1, 2]])
+def test_an_array_with_another_number_of_dimensions_is_refused(line: Any) -> None:
+    def show(image: Image, photo: Photo, open_ended: np.ndarray[tuple[int, *tuple[int, ...]], Any]) -> None: ...
+
+    validator = covey.HandlerSignature(show).body_validator
+    assert validator("image")(PIXELS).shape == validator("photo")({"image": PIXELS}).image.shape == (2, 3)
+    assert validator("open_ended")(line).ndim == 1
+    for name, body in [("image", line), ("photo", {"image": line})]:
+        with pytest.raises(covey.BadArguments, match="Expected a 2-dimensional array, got a 1-dimensional one"):
+            validator(name)(body)

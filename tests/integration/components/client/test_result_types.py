@@ -1,12 +1,13 @@
 """A result is sent as its annotation declares, and `describe` has the schema of what is sent."""
 
 import asyncio
+import traceback
 from collections.abc import AsyncIterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from types import MappingProxyType, SimpleNamespace
-from typing import Annotated, Any, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict, TypeVar
 
 import attrs
 import covey
@@ -15,6 +16,7 @@ import pydantic
 import pytest
 from covey.bus import codec
 from covey.bus.rpc.services.service import Verb
+from covey.bus.rpc.services.wrapped_handler import encode_result
 from covey.bus.values import models, secret_values
 from covey.bus.values.result_types import find_limiter
 from covey.testing import clock, cluster, node
@@ -118,7 +120,7 @@ def send(annotation: Any, value: Any) -> tuple[Any, dict[str, Any]]:
 
     get.__annotations__["return"] = annotation
     verb = Verb("get", get, covey.Role.LOOK)
-    return codec.decode_body(codec.encode_item(verb.limit_result(value))), verb.describe()["result"]
+    return codec.decode_body(encode_result(verb, value, "users.get")), verb.describe()["result"]
 
 
 @pytest.mark.parametrize(
@@ -263,6 +265,62 @@ def test_a_result_that_does_not_fit_is_refused_without_its_data(declared: Any, v
     with pytest.raises(TypeError, match="does not fit the annotation") as raised:
         send(declared, value)
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("record", [STORED, StoredPerson(**ROW), StoredMember(**ROW), Private("ada")])
+def test_a_record_is_refused_wherever_the_annotation_has_none(record: Any) -> None:
+    for declared, value in [
+        *((each, record) for each in (str, None, int | None, dict[str, Any], list[str], Literal["a"])),
+        *((each, [record]) for each in (str, list[str], tuple[str, ...])),
+        (dict[str, list[int]], {"a": [1, record]}),
+        (tuple[User, str], (STORED, record)),
+        (Person, Person(record)),
+        (Named, {"name": record}),
+        (User, User.model_construct(name=record)),
+    ]:
+        with pytest.raises(TypeError, match=f"{type(record).__name__} does not fit the annotation") as raised:
+            send(declared, value)
+        assert "hunter2" not in str(raised.value)
+
+
+def test_a_named_tuple_fits_only_a_container() -> None:
+    assert send(tuple[str, str], Row("ada", "x"))[0] == ["ada", "x"]
+    with pytest.raises(TypeError, match="Row does not fit the annotation None"):
+        send(None, Row("ada"))
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize(
+    ("declared", "value", "expected"),
+    [
+        (str, 1, 1),
+        (None, {"a": [1]}, {"a": [1]}),
+        (tuple[int, int], (1, 2, "c"), [1, 2, "c"]),
+        (User, User.model_construct(name=1), {"name": 1}),
+        (Any, STORED, ROW),
+        (object, STORED, ROW),
+        (list, [STORED], [ROW]),
+        (dict[str, Any], {"a": STORED}, {"a": ROW}),
+    ],
+)
+def test_plain_mismatches_and_open_annotations_are_sent(declared: Any, value: Any, expected: Any) -> None:
+    assert send(declared, value)[0] == expected
+
+
+@pytest.mark.parametrize("base", [User, Custom])
+@pytest.mark.parametrize(
+    ("field_type", "content"),
+    [(User, ROW), (User | None, ROW), (list[User], [ROW]), (dict[str, Person], {"a": ROW}), (Member, ROW), (str, ROW)],
+)
+def test_an_unvalidated_dict_in_a_models_field_is_refused(base: Any, field_type: Any, content: Any) -> None:
+    config = {"arbitrary_types_allowed": True}
+    inner = pydantic.create_model("Inner", __base__=base, __cls_kwargs__=config, owner=field_type)
+    outer = pydantic.create_model("Outer", parts=list[inner])
+    value = inner.model_construct(name="ada", owner=content)
+    for declared, result in [(inner, value), (outer, outer(parts=[value]))]:
+        with pytest.raises(TypeError, match=r"Inner\.owner: a value of type dict does not fit") as raised:
+            send(declared, result)
+        assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
 def test_a_plain_string_for_a_secret_is_marked() -> None:

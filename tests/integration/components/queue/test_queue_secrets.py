@@ -4,6 +4,7 @@ import asyncio
 import base64
 from collections.abc import Callable
 
+import covey
 import pytest
 from covey.cli.core.options import Settings
 from covey.cli.core.session import Session
@@ -12,7 +13,7 @@ from covey.components.daemon.process.test_harness import HostedCluster
 from covey.components.interfaces.queue import call_queue
 from covey.errors import CoveyError
 from covey.testing import clock, cluster
-from pydantic import SecretStr
+from pydantic import BaseModel, Field, SecretStr
 
 __all__ = ["clock", "cluster"]  # fixtures
 
@@ -89,6 +90,36 @@ def test_queue_show_redacts_exactly_the_secrets(cluster: Callable[[int], HostedC
         assert (await fetch_job(Session(second.bus, Settings(), timeout=20), "results", job.id)).result == redacted
 
     first.run(main())
+
+
+class Login(BaseModel):
+    user: str
+    password: SecretStr = Field(validation_alias="pin")
+
+
+def test_a_handlers_put_hides_plain_text_for_a_secret(
+    cluster: Callable[[int], HostedCluster], caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = cluster(1)
+    app = covey.App("accounts")
+
+    @app.job("logins")
+    async def log_in(login: Login) -> None:
+        raise RuntimeError(f"{login.user} sent {len(secret := login.password.get_secret_value())} in {secret}")
+
+    async def main() -> None:
+        async with app.running(node.state):
+            job = await log_in.put(node.bus, {"user": "anna", "pin": SECRET}, attempts=1)
+            with pytest.raises(CoveyError, match=f"anna sent {len(SECRET)} in <redacted>"):
+                await job.result(timeout=20)
+        tap = (await node.bus.call("bus", "tap_attach", payload=True, last=600))["tap"]
+        shown = ""
+        while records := (await node.bus.call("bus", "tap_next", tap=tap, wait=0))["records"]:
+            shown += repr(records)
+        assert "registry.add_job" in shown and not is_shown(SECRET, shown)
+
+    node.run(main())
+    assert "Traceback" in caplog.text and SECRET not in caplog.text
 
 
 def test_the_error_of_a_job_does_not_quote_its_secret(cluster: Callable[[int], HostedCluster]) -> None:
