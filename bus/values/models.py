@@ -141,14 +141,14 @@ def _find_dump(cls: Any, is_result: bool) -> tuple[Callable[[Any], Any], unset_f
         dump_result = partial(_check_and_dump, cls, dump)
     else:
         dump = partial(cls.__pydantic_serializer__.to_python, **options)
-        dump_result = partial(_dump_result, cls, dump)
+        dump_result = partial(_dump_result, cls, dump, partial(dump, warnings="error"))
     return dump_result if is_result else dump, unset_fields.read_layout(cls)
 
 
-def _dump_result(cls: Any, dump: Callable[..., Any], value: Any) -> Any:
+def _dump_result(cls: Any, dump: Callable[[Any], Any], dump_strictly: Callable[[Any], Any], value: Any) -> Any:
     """Dump a result. With only a warning, pydantic would dump a field's value whole if that has another type."""
     try:
-        return dump(value, warnings="error")
+        return dump_strictly(value)
     except ValueError:  # The error quotes the data, and is also raised for a mismatch that is harmless.
         pass
     return _check_and_dump(cls, dump, value)

@@ -6,7 +6,7 @@ Nothing is copied or changed.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, get_args
 
 from . import registered_types
@@ -27,7 +27,7 @@ def find_check(annotations: Iterable[Any]) -> Check | None:
 @cache_by_annotation
 def find_record_check(record: Any) -> Check:
     """Return the function that checks the fields of a record's instances."""
-    return _Place([record], is_in_model=False).check
+    return partial(_check_attributes, _place_fields([record], is_in_model=False))
 
 
 class _Place:
@@ -36,16 +36,14 @@ class _Place:
     def __init__(self, annotations: Iterable[Any], is_in_model: bool) -> None:
         self._members = flatten(annotations)
         self._is_in_model = is_in_model
-        self._by_class: dict[type, Check | None] = {}
+        self._find_check = cache(self._choose)
         self.is_open = any(map(_allows_anything, self._members))
 
     def check(self, value: Any) -> Any:
         cls = type(value)
         if cls in _SCALARS or self.is_open:
             return value
-        if cls not in self._by_class:
-            self._by_class[cls] = self._choose(cls)
-        if check_parts := self._by_class[cls]:
+        if check_parts := self._find_check(cls):
             check_parts(value)
         return value
 
@@ -55,7 +53,7 @@ class _Place:
             return None
         for base in cls.__mro__:
             if records := [each for each in self._members if is_record(each) and class_of(each) is base]:
-                return partial(_check_attributes, self._place_fields(records))
+                return partial(_check_attributes, _place_fields(records, self._is_in_model))
         if issubclass(cls, Mapping):
             return self._choose_for_mapping()
         is_stray = is_users_record(cls) and not any(admits(member, cls) for member in self._members)
@@ -83,26 +81,31 @@ class _Place:
         lists = [each for each in self._members if is_container(each) and not is_a(each, Mapping)]
         return [item for each in lists for item in get_args(each) or [Any] if item is not Ellipsis]
 
-    def _place_fields(self, records: list[Any]) -> dict[str, _Place]:
-        """Return the place of each field that is checked. The records have one class, with different arguments."""
-        is_in_model = self._is_in_model or has_own_fields(class_of(records[0]))
-        places = {}
-        for alike in zip(*map(read_fields, records), strict=True):
-            place = _Place([field.annotation for field in alike], is_in_model)
-            if not (place.is_open or alike[0].name.startswith("_")):
-                places[alike[0].name] = place
-        return places
-
     def _check_each(self, values: Iterable[Any]) -> None:
-        if not _SCALARS.issuperset(map(type, values)):
-            for value in values:
-                self.check(value)
+        if _SCALARS.issuperset(map(type, values)):
+            return
+        for cls in set(map(type, values)) - _SCALARS:
+            if check_parts := self._find_check(cls):
+                for value in values:
+                    if type(value) is cls:
+                        check_parts(value)
 
     def _refuse(self, value: Any) -> None:
         raise make_mismatch(value, self._members, [])
 
 
-def _check_attributes(places: dict[str, _Place], record: Any) -> None:
+def _place_fields(records: list[Any], is_in_model: bool) -> dict[str, _Place]:
+    """Return the place of each field that is checked. The records have one class, with different arguments."""
+    is_in_model = is_in_model or has_own_fields(class_of(records[0]))
+    places = {}
+    for alike in zip(*map(read_fields, records), strict=True):
+        place = _Place([field.annotation for field in alike], is_in_model)
+        if not (place.is_open or alike[0].name.startswith("_")):
+            places[alike[0].name] = place
+    return places
+
+
+def _check_attributes(places: dict[str, _Place], record: Any) -> Any:
     for name, place in places.items():
         value = getattr(record, name, None)
         if type(value) not in _SCALARS:
@@ -110,6 +113,7 @@ def _check_attributes(places: dict[str, _Place], record: Any) -> None:
                 place.check(value)
             except TypeError as error:
                 raise TypeError(f"{type(record).__name__}.{name}: {error}") from None
+    return record
 
 
 def _allows_anything(member: Any) -> bool:
