@@ -36,7 +36,7 @@ class _Place:
     def __init__(self, annotations: Iterable[Any], is_in_model: bool) -> None:
         self._members = flatten(annotations)
         self._is_in_model = is_in_model
-        self._find_check = cache(self._choose)
+        self._find_check: Callable[[type], Check | None] = cache(self._choose)
         self.is_open = any(map(_allows_anything, self._members))
 
     def check(self, value: Any) -> Any:
