@@ -26,7 +26,7 @@ from covey.bus.routine import PLAIN, ROUTINE_CAUSES, is_routine_traffic
 from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
 
-from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, Entry, MessageRing
+from .message_ring import BLOCK_BYTES, ENTRY_OVERHEAD_BYTES, Block, MessageRing, RingEntry
 from .record import CapturedMessage, Record, RecordedPeriods
 from .routine_faults import FAULT_BYTES, Call, RoutineFaults
 from .traffic_classes import TrafficClasses
@@ -102,7 +102,7 @@ class Recorder:
         self._users = MessageRing()
         self._routine = MessageRing()
         self._faults = RoutineFaults(self._classes)
-        self._unsorted: list[tuple[Envelope, Entry, int]] = []
+        self._unsorted: list[tuple[Envelope, RingEntry, int]] = []
         self._started_at = time.monotonic()
 
     def record(
@@ -119,7 +119,7 @@ class Recorder:
         size = len(body)
         if size > MAX_STORED_BODY_BYTES:
             body, size = size, 0
-        self._unsorted.append((envelope, Entry(at, direction, envelope_frame, source, body, undelivered), size))
+        self._unsorted.append((envelope, RingEntry(at, direction, envelope_frame, source, body, undelivered), size))
         if size > SMALL_BYTES or len(self._unsorted) >= MAX_UNSORTED_MESSAGES:
             self._sort_into_stores()
 
@@ -128,7 +128,7 @@ class Recorder:
         for envelope, entry, body_size in unsorted:
             self._store(envelope, entry, body_size)
 
-    def _store(self, envelope: Envelope, entry: Entry, body_size: int) -> None:
+    def _store(self, envelope: Envelope, entry: RingEntry, body_size: int) -> None:
         source = entry.source
         # This runs for every message, so the usual cases avoid calling Python functions.
         causes = envelope.causes
@@ -225,6 +225,6 @@ def _list_item_topics(envelope: Envelope) -> list[str]:
     return [envelope.topic] * min(envelope.count, MAX_BATCH_ITEMS)
 
 
-def _read_blocks(blocks: list[Block]) -> Iterator[Entry]:
+def _read_blocks(blocks: list[Block]) -> Iterator[RingEntry]:
     for block in blocks:
         yield from block.entries()

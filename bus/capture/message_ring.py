@@ -17,7 +17,7 @@ BLOCK_BYTES = 128 * 1024
 """Bytes compressed at a time. The broker is blocked meanwhile."""
 
 
-class Entry(msgspec.Struct, gc=False, array_like=True):
+class RingEntry(msgspec.Struct, gc=False, array_like=True):
     """A stored message. `at` is monotonic, `envelope_frame` is the envelope, and `body` is the body or its size."""
 
     at: float
@@ -47,24 +47,24 @@ class Block(msgspec.Struct, gc=False):
     last_at: float
     count: int
     size: int
-    contents: list[Entry] | bytes
+    contents: list[RingEntry] | bytes
 
     @classmethod
-    def of(cls, entries: list[Entry], size: int = 0) -> Block:
+    def of(cls, entries: list[RingEntry], size: int = 0) -> Block:
         return cls(entries[0].at, entries[-1].at, len(entries), size, entries)
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RingEntry]:
         """Return the block's messages."""
         if isinstance(self.contents, list):
             return self.contents
-        return msgspec.msgpack.decode(lz4.block.decompress(self.contents), type=list[Entry])
+        return msgspec.msgpack.decode(lz4.block.decompress(self.contents), type=list[RingEntry])
 
 
 class MessageRing:
     """Full blocks, followed by the `newest` messages. To save a call, the recorder appends to those itself."""
 
     def __init__(self) -> None:
-        self.newest: list[Entry] = []
+        self.newest: list[RingEntry] = []
         self.newest_bytes = 0
         self.block_bytes = 0
         """The size of the full blocks before compression."""

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 from covey.bus.messages import Envelope, Kind
 
-from .message_ring import Entry
+from .message_ring import RingEntry
 
 FAULT_BYTES = 512 * 1024
 """Capacity for the faults and their requests."""
@@ -29,7 +29,7 @@ class Fault(msgspec.Struct, frozen=True):
     """The calls that one message has failed. `entries` has their requests and then that message."""
 
     calls: list[Call]
-    entries: list[Entry]
+    entries: list[RingEntry]
 
     @property
     def size(self) -> int:
@@ -43,11 +43,11 @@ class RoutineFaults:
         self._traffic_classes = traffic_classes
         self.evicted_until = -math.inf
         """The time of the latest fault that was evicted."""
-        self._open_requests: OrderedDict[Call, Entry] = OrderedDict()
+        self._open_requests: OrderedDict[Call, RingEntry] = OrderedDict()
         self._faults: deque[Fault] = deque()
         self._bytes = 0
 
-    def observe(self, envelope: Envelope, entry: Entry) -> None:
+    def observe(self, envelope: Envelope, entry: RingEntry) -> None:
         """Process a routine call or a response."""
         if envelope.kind is _REQUEST:
             self._remember_request(envelope.ids, entry)
@@ -61,12 +61,12 @@ class RoutineFaults:
         """Return the calls that have failed."""
         return {call for fault in self._faults for call in fault.calls}
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RingEntry]:
         """Return the faults and their requests, oldest first."""
         entries = _distinct([entry for fault in self._faults for entry in fault.entries])
         return sorted(entries, key=lambda entry: entry.at)
 
-    def _remember_request(self, ids: tuple[int, ...], request: Entry) -> None:
+    def _remember_request(self, ids: tuple[int, ...], request: RingEntry) -> None:
         """Keep a request until its response arrives. A large body is replaced by its size, an int."""
         if type(request.body) is not int and len(request.body) > MAX_REQUEST_BYTES:
             request = msgspec.structs.replace(request, body=len(request.body))
@@ -75,7 +75,7 @@ class RoutineFaults:
         while len(self._open_requests) > MAX_OPEN_REQUESTS:
             self._open_requests.popitem(last=False)
 
-    def _keep_if_fault(self, error: Entry) -> None:
+    def _keep_if_fault(self, error: RingEntry) -> None:
         """Store an unexpected error with the requests that it answers, and evict the oldest faults to make room."""
         message = error.decode()
         message.traffic_classes = self._traffic_classes
@@ -92,6 +92,6 @@ class RoutineFaults:
             self.evicted_until = oldest.entries[-1].at
 
 
-def _distinct(entries: list[Entry]) -> list[Entry]:
+def _distinct(entries: list[RingEntry]) -> list[RingEntry]:
     """Return each message once: a batch can have the requests of several calls."""
     return list({id(entry): entry for entry in entries}.values())

@@ -10,7 +10,7 @@ from typing import Any
 from weakref import WeakSet
 
 from covey.cli.tap.model.calls import Call
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.processes import Processes, service_of
 from covey.cli.tap.model.routine import is_open_ended
 
@@ -56,7 +56,7 @@ class CallMap:
         self._first = at if self._first is None else min(self._first, at)
         self._now = max(self._now, at)
 
-    def take(self, entry: Entry) -> None:
+    def take(self, entry: ActivityEntry) -> None:
         """Count a call, or the addition of a job or the end of an attempt."""
         request, job = entry.call.request, entry.job
         if entry.type == "event" or entry.outcome == "started":

@@ -10,7 +10,7 @@ from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream, to_json, truncate
 from covey.cli.tap.model.calls import Call
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.open_requests import latency_ms
 from covey.cli.tap.model.work import trace_arguments
 from covey.cli.tap.views.brief import BriefView
@@ -74,13 +74,13 @@ class BatchView(BriefView):
         else:
             super().take(record if self.prefers_bodies else _without_body(record))
 
-    def show(self, entry: Entry) -> None:
+    def show(self, entry: ActivityEntry) -> None:
         if self.words and not self._shows_words(entry):
             return
         self._map.take(entry)
         self._keep(entry)
 
-    def _shows_words(self, entry: Entry) -> bool:
+    def _shows_words(self, entry: ActivityEntry) -> bool:
         route = [self.node_names.address(name) for name in (entry.sender, entry.recipient)]
         subject = [entry.subject, entry.call.request.topic, entry.job and entry.job.id]
         return contains_words([route, subject, entry.outcome, entry.error, _trace_names(entry.cause)], self.words)
@@ -141,7 +141,7 @@ class MessagesView(BatchView):
         outcome = [record.kind, record.undelivered, record.read_error()]
         return [self.node_names.node(record.node), route, record.topic, outcome, _trace_names(record.cause)]
 
-    def show(self, entry: Entry) -> None:
+    def show(self, entry: ActivityEntry) -> None:
         self._map.take(entry)
 
     def _describe_rows(self) -> dict[str, Any]:
@@ -204,7 +204,7 @@ class StepsView(TraceView):
     def _step(self, span: Span) -> tuple[dict[str, Any], str]:
         line, text = super()._step(span)
         call = Call(span.first, span.response) if span.response else Call.from_record(span.first)
-        return line | {"entry": Entry(call, line["from"], span.job).data(self.node_names)}, text
+        return line | {"entry": ActivityEntry(call, line["from"], span.job).data(self.node_names)}, text
 
     def warn(self, text: str) -> None:
         self._warnings.append(text.removeprefix("warning: "))

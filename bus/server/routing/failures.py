@@ -27,7 +27,7 @@ from covey.errors import (
 )
 
 from .directory import Directory
-from .jobs import Job
+from .jobs import PoolJob
 from .latencies import Latencies
 from .locator import Locator
 from .pending import PendingRequests
@@ -67,7 +67,7 @@ class Failures:
         self._counters["requests_overloaded" if isinstance(error, Overloaded) else "no_target"] += len(ids)
         return self.make_error(origin, ids, source, envelope.topic[:MAX_NAME_LENGTH], causes, not_run(error))
 
-    def reject_job(self, job: Job, error: CoveyError) -> list[Output]:
+    def reject_job(self, job: PoolJob, error: CoveyError) -> list[Output]:
         """Fail a request that was not sent."""
         if error.details.get("busy"):  # Declining an offer is normal traffic, and not counted as a loss.
             envelope = job.envelope

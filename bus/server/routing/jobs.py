@@ -17,7 +17,7 @@ JobKey = tuple[str, int]
 
 
 @dataclass(eq=False, slots=True)
-class Job:
+class PoolJob:
     """A request with its sender's verified identity, or a batch, which is never held. Times are monotonic."""
 
     origin: Endpoint
@@ -53,13 +53,13 @@ class Job:
         """Return the request's envelope, with the timeout that remains at `now`."""
         return with_remaining_timeout(self.envelope, self.expires_at, now)
 
-    def split(self, sizes: Sequence[int] = ()) -> list[Job]:
+    def split(self, sizes: Sequence[int] = ()) -> list[PoolJob]:
         """Return batches of `sizes` requests, and then each remaining request by itself; raises Malformed."""
         if self.envelope.count == 1 or self.envelope.count in sizes:
             return [self]
         sender, now = (self.origin, self.source, self.role, self.uid, self.public_key), self.arrived_at
         parts = codec.split_message(self.envelope, self.body, sizes)
-        return [Job(*sender, envelope, bytes(body), now, expiry_of(envelope, now)) for envelope, body in parts]
+        return [PoolJob(*sender, envelope, bytes(body), now, expiry_of(envelope, now)) for envelope, body in parts]
 
 
 def clamp_timeout(timeout: float) -> float:

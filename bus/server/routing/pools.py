@@ -52,7 +52,7 @@ from covey.errors import CoveyError, Malformed, NoService, Overloaded
 
 from .directory import Directory
 from .failures import Failures
-from .jobs import Job, JobKey
+from .jobs import JobKey, PoolJob
 from .pending import PendingRequests
 
 MAX_QUEUED_REQUESTS = 10_000
@@ -104,7 +104,7 @@ class RemoteNode:
 
     number: int
     capacity: int
-    active: dict[JobKey, Job] = field(default_factory=dict)
+    active: dict[JobKey, PoolJob] = field(default_factory=dict)
     link: Connection | None = None
     busy_until: float = 0.0
     last_turn: int = 0
@@ -130,8 +130,8 @@ class Pool:
     service: str
     workers: list[Worker] = field(default_factory=list)
     nodes: dict[int, RemoteNode] = field(default_factory=dict)
-    local_queue: deque[Job] = field(default_factory=deque)
-    balanced_queue: deque[Job] = field(default_factory=deque)
+    local_queue: deque[PoolJob] = field(default_factory=deque)
+    balanced_queue: deque[PoolJob] = field(default_factory=deque)
     draining: Worker | None = None
     """The last worker to leave. While there is no other, it takes the requests that cannot go elsewhere."""
     declined: dict[Endpoint, int] = field(default_factory=dict)
@@ -176,7 +176,7 @@ class Pool:
         return [node for node in self.nodes.values() if node.capacity]
 
     @property
-    def stranded_queues(self) -> list[deque[Job]]:
+    def stranded_queues(self) -> list[deque[PoolJob]]:
         """The queues with requests that no other node can take."""
         queues = [self.local_queue]
         awaits_invitation = self.draining is None and any(node.is_draining for node in self.nodes.values())
@@ -197,7 +197,7 @@ class Pool:
         if self.draining is worker:
             self.draining = None
 
-    def oldest_queue(self) -> deque[Job]:
+    def oldest_queue(self) -> deque[PoolJob]:
         """Return the queue whose first request has waited longest. One of them must not be empty."""
         return min(filter(None, (self.local_queue, self.balanced_queue)), key=lambda queue: queue[0].arrived_at)
 
@@ -206,7 +206,7 @@ class SendJob(Protocol):
     """Sends a request to `target`, or routes it anew. `receipt` is an id for a one-way request. May reject it."""
 
     def __call__(
-        self, job: Job, envelope: Envelope, now: float, target: Endpoint | None = None, receipt: int = 0
+        self, job: PoolJob, envelope: Envelope, now: float, target: Endpoint | None = None, receipt: int = 0
     ) -> list[Output]: ...
 
 
@@ -229,7 +229,7 @@ class Pools:
         self._failures = failures
         self._is_surveying = is_surveying
         self._workers: dict[LocalClient, dict[str, Worker]] = {}
-        self._held_calls: dict[JobKey, Job] = {}
+        self._held_calls: dict[JobKey, PoolJob] = {}
         self._held_bytes = 0
         self._turns = itertools.count(1)
 
@@ -287,7 +287,7 @@ class Pools:
             if node.capacity != capacity:
                 node.capacity, node.busy_until = capacity, 0.0
 
-    def waiting_jobs(self) -> list[Job]:
+    def waiting_jobs(self) -> list[PoolJob]:
         """Return the requests that wait here for a worker."""
         return [job for pool in self.by_service.values() for job in (*pool.local_queue, *pool.balanced_queue)]
 
@@ -343,7 +343,7 @@ class Pools:
 
     # --- requests -------------------------------------------------------------------------------------------
 
-    def submit(self, service: str, message: Job, now: float, is_balanced: bool = False) -> list[Output]:
+    def submit(self, service: str, message: PoolJob, now: float, is_balanced: bool = False) -> list[Output]:
         """Assign a message's requests, or queue them. The service must have local workers or be balanced."""
         pool = self.by_service[service]
         must_take_turns = pool.queued or pool.declined or pool.reserved or (is_balanced and self._is_surveying(now))
@@ -357,7 +357,7 @@ class Pools:
             outputs += self._assign_locally(job, worker, now) if worker else self._enqueue(pool, job, is_balanced, now)
         return outputs
 
-    def _enqueue(self, pool: Pool, job: Job, is_balanced: bool, now: float) -> list[Output]:
+    def _enqueue(self, pool: Pool, job: PoolJob, is_balanced: bool, now: float) -> list[Output]:
         if job.envelope.topic.endswith(_BUILTIN_METHODS):
             targets: list[Target] = list(pool.workers)
             if is_balanced:
@@ -371,11 +371,11 @@ class Pools:
         (pool.balanced_queue if is_balanced else pool.local_queue).append(job)
         return self._dispatch(pool, now)
 
-    def offer(self, service: str, message: Job, now: float) -> list[Output]:
+    def offer(self, service: str, message: PoolJob, now: float) -> list[Output]:
         """Accept each of another node's requests that a worker can start now; raises Malformed."""
         return [output for job in message.split() for output in self._answer_offer(service, job, now)]
 
-    def _answer_offer(self, service: str, job: Job, now: float) -> list[Output]:
+    def _answer_offer(self, service: str, job: PoolJob, now: float) -> list[Output]:
         pool = self.by_service.get(service)
         if pool is None or not (pool.balanced_capacity or pool.drains_callers):
             return self._failures.reject_job(job, NoService(f"no balanced workers of '{service}' on this node"))
@@ -474,7 +474,7 @@ class Pools:
         if key in self.remote_jobs:
             self._release(key)
 
-    def cancel(self, key: JobKey) -> Job | None:
+    def cancel(self, key: JobKey) -> PoolJob | None:
         """Ensure that a call is not sent again. Return it if it was waiting here."""
         job = self._held_calls.get(key)
         if job is None or job.is_cancelled:
@@ -482,9 +482,9 @@ class Pools:
         job.is_cancelled = True
         return None if key in self.remote_jobs else job
 
-    def expire(self, now: float) -> list[Job]:
+    def expire(self, now: float) -> list[PoolJob]:
         """Drop what is no longer wanted, and return the requests that have timed out while waiting."""
-        dropped: list[Job] = []
+        dropped: list[PoolJob] = []
         for pool in self.by_service.values():
             for queue in (pool.local_queue, pool.balanced_queue):
                 for _ in range(len(queue)):
@@ -561,7 +561,7 @@ class Pools:
             return outputs
         return outputs + self._fill_slots(pool, pool.balanced_queue, [*pool.workers, *nodes], now)
 
-    def _fill_slots(self, pool: Pool, queue: deque[Job], targets: Sequence[Target], now: float) -> list[Output]:
+    def _fill_slots(self, pool: Pool, queue: deque[PoolJob], targets: Sequence[Target], now: float) -> list[Output]:
         """Assign each request in `queue` to the least loaded of `targets`, until no target has a free slot."""
         outputs: list[Output] = []
         while queue and (free := [target for target in targets if _is_free(target, limit=None)]):
@@ -601,13 +601,13 @@ class Pools:
             outputs += self._assign_locally(self._unhold(oldest.popleft()), worker, now)
         return outputs
 
-    def _assign(self, job: Job, pool: Pool, target: Target, now: float) -> list[Output]:
+    def _assign(self, job: PoolJob, pool: Pool, target: Target, now: float) -> list[Output]:
         """Give a request to a local worker, or put it into the queue of another node."""
         if isinstance(target, Worker):
             return self._assign_locally(job, target, now)
         return self._assign_remotely(job, pool, target, False, now)
 
-    def _assign_locally(self, job: Job, worker: Worker, now: float) -> list[Output]:
+    def _assign_locally(self, job: PoolJob, worker: Worker, now: float) -> list[Output]:
         if not job.is_wanted(now):
             return []
         worker.last_turn = next(self._turns)
@@ -622,7 +622,7 @@ class Pools:
                 worker.active[job.source, number] = job.expires_at
         return outputs
 
-    def _assign_remotely(self, job: Job, pool: Pool, node: RemoteNode, is_offer: bool, now: float) -> list[Output]:
+    def _assign_remotely(self, job: PoolJob, pool: Pool, node: RemoteNode, is_offer: bool, now: float) -> list[Output]:
         if not job.is_wanted(now):
             return []
         node.last_turn = next(self._turns)
@@ -644,30 +644,30 @@ class Pools:
             self._hold(job)
         return outputs
 
-    def _hold(self, job: Job) -> None:
+    def _hold(self, job: PoolJob) -> None:
         self._held_bytes += job.size
         if job.envelope.ids:
             self._held_calls[job.source, job.envelope.ids[0]] = job
 
-    def _unhold(self, job: Job) -> Job:
+    def _unhold(self, job: PoolJob) -> PoolJob:
         self._held_bytes -= job.size
         if job.envelope.ids:
             self._held_calls.pop((job.source, job.envelope.ids[0]), None)
         return job
 
-    def _release(self, key: JobKey) -> Job:
+    def _release(self, key: JobKey) -> PoolJob:
         """Free the slot of a request that was sent to another node."""
         _, node = self.remote_jobs.pop(key)
         return self._unhold(node.active.pop(key))
 
-    def _requeue(self, pool: Pool, key: JobKey, job: Job) -> None:
+    def _requeue(self, pool: Pool, key: JobKey, job: PoolJob) -> None:
         self._pending.withdraw(key)
         self._hold(job)
         pool.balanced_queue.appendleft(job)
 
-    def _take_stranded(self, pool: Pool) -> list[Job]:
+    def _take_stranded(self, pool: Pool) -> list[PoolJob]:
         """Remove and return the waiting requests that no other node can take, oldest first."""
-        jobs: list[Job] = []
+        jobs: list[PoolJob] = []
         for queue in pool.stranded_queues:
             jobs += map(self._unhold, queue)
             queue.clear()

@@ -42,7 +42,7 @@ from covey.errors import (
 from .client_queues import admit_request, would_flood_component
 from .directory import Directory
 from .failures import Failures
-from .jobs import Job, expiry_of, with_remaining_timeout
+from .jobs import PoolJob, expiry_of, with_remaining_timeout
 from .locator import Locator, Unrouted
 from .pending import PendingRequests
 from .pools import Pools
@@ -122,7 +122,9 @@ class Requests:
                 # A peer uses `any` to offer a balanced request.
                 target = None if node == ANY_NODE else directory.find_target(origin, envelope, may_cache=may_cache)
                 if target is None or (isinstance(target, LocalClient) and service in target.shared):
-                    message = Job(origin, source, role, uid, key, envelope, bytes(body), now, expiry_of(envelope, now))
+                    message = PoolJob(
+                        origin, source, role, uid, key, envelope, bytes(body), now, expiry_of(envelope, now)
+                    )
                     accept = self.pools.submit if target else self.pools.offer
                     return accept(service, message, now)
             if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, COMPONENT)]:
@@ -252,11 +254,11 @@ class Requests:
 
     def _balance(self, origin: LocalClient, service: str, envelope: Envelope, body: Any, now: float) -> list[Output]:
         sender = origin, origin.source, origin.role, origin.uid, ""
-        message = Job(*sender, envelope, bytes(body), now, expiry_of(envelope, now))
+        message = PoolJob(*sender, envelope, bytes(body), now, expiry_of(envelope, now))
         return self.locator.survey(now) + self.pools.submit(service, message, now, is_balanced=True)
 
     def send_job(
-        self, job: Job, envelope: Envelope, now: float, target: Endpoint | None = None, receipt: int = 0
+        self, job: PoolJob, envelope: Envelope, now: float, target: Endpoint | None = None, receipt: int = 0
     ) -> list[Output]:
         """Send a request to `target`, or route it anew. `receipt` is an id for a one-way request. May reject it."""
         sender = job.origin, job.source, job.role, job.uid

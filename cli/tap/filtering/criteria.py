@@ -17,7 +17,7 @@ from covey.bus.capture.record import Record
 from covey.bus.text.trace_ids import is_short_trace_id, short_trace_id
 from covey.cli.core.output import to_plain
 from covey.cli.tap.model.calls import Call
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.payload import decode_payload
 from covey.cli.tap.model.shown_names import ShownNames
 from covey.config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
@@ -133,14 +133,14 @@ class Criteria:
     def matches(self, record: Record) -> bool:
         """Whether a message matches. A request that awaits a response has no outcome."""
         call = Call.from_record(record)
-        outcome = None if call.is_open else Entry(call, "").outcome
+        outcome = None if call.is_open else ActivityEntry(call, "").outcome
         return self._evaluate(record.kind, record, outcome, partial(self._names.of, record))
 
-    def matches_entry(self, entry: Entry) -> bool:
+    def matches_entry(self, entry: ActivityEntry) -> bool:
         """Whether any part of an entry matches. All of them have the entry's names, so the caller is the source."""
         return any(self._evaluate(*part, entry.outcome, partial(self._names_of_entry, entry)) for part in entry.parts)
 
-    def _names_of_entry(self, entry: Entry, field: str) -> list[str]:
+    def _names_of_entry(self, entry: ActivityEntry, field: str) -> list[str]:
         request, job = entry.call.request, entry.job
         names = self._names.of(request, field)
         if field == "destination":

@@ -14,7 +14,7 @@ from covey.bus.capture.record import Record
 from covey.bus.streams import is_stream
 
 from .calls import GRACE_SECONDS, Call, Calls
-from .entries import Entry, Unanswered
+from .entries import ActivityEntry, Unanswered
 from .jobs import EXCHANGE, Jobs, JobStep
 from .processes import Processes
 from .queue_starts import QueueStarts
@@ -30,7 +30,7 @@ MAX_QUEUED_CALLS = 10_000
 
 
 class EntryFilter(Protocol):
-    def matches_entry(self, entry: Entry) -> bool: ...
+    def matches_entry(self, entry: ActivityEntry) -> bool: ...
 
     def names_sender(self, address: str) -> bool: ...
 
@@ -41,7 +41,7 @@ class Activity:
 
     processes: Processes
     filter: EntryFilter
-    show: Callable[[Entry], None]
+    show: Callable[[ActivityEntry], None]
     window: Window
     is_live: bool = False
     hides_routine: bool = True
@@ -110,11 +110,11 @@ class Activity:
 
     def _show_call(self, call: Call, jobs: list[JobStep]) -> None:
         sender = self.processes.likely_label(call.request.source)
-        for entry in filter(self._is_wanted, (Entry(call, sender, job) for job in jobs)):
+        for entry in filter(self._is_wanted, (ActivityEntry(call, sender, job) for job in jobs)):
             self.show(entry)
         if jobs and self.hides_routine:  # With --routine, or a filter on its real topic, their call is shown too.
             return
-        entry = Entry(call, sender, unanswered=self._describe_unanswered(call))
+        entry = ActivityEntry(call, sender, unanswered=self._describe_unanswered(call))
         if not self._is_wanted(entry):
             return
         has_fault = call.is_late or entry.outcome == "no answer" or any(each.has_fault for each in call.messages)
@@ -129,7 +129,7 @@ class Activity:
             return "answer unseen"
         return "no answer" if call.has_timed_out(self._next_timeout_check) else "waiting"
 
-    def _is_wanted(self, entry: Entry) -> bool:
+    def _is_wanted(self, entry: ActivityEntry) -> bool:
         is_slow = entry.call.is_open or (entry.seconds or 0) >= self.slower
         return is_slow and self.filter.matches_entry(entry)
 

@@ -17,7 +17,7 @@ Unanswered = Literal["waiting", "no answer", "answer unseen"]
 
 
 @dataclass(frozen=True)
-class Entry:
+class ActivityEntry:
     """A call or an event, or else the step `job` that the call has carried. `sender` is the caller's shown name."""
 
     call: Call

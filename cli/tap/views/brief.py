@@ -7,7 +7,7 @@ from covey.bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
 from covey.bus.capture.record import Record
 from covey.cli.tap.filtering.criteria import Criteria
 from covey.cli.tap.model.activity import Activity
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.shown_names import ShownNames
 from msgspec.structs import replace
@@ -50,7 +50,7 @@ class BriefView(View):
         self._explain_missing_jobs(record)
         self.activity.take(record)
 
-    def show(self, entry: Entry) -> None:
+    def show(self, entry: ActivityEntry) -> None:
         """Print an entry that the filter has passed."""
         if not self.full and (entry.job or not any(map(self.hides_call, entry.call.messages))):
             self.output.print(entry)

@@ -12,7 +12,7 @@ from covey.bus.text.control_characters import one_line
 from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.output import binary_field, truncate
 from covey.cli.tap.model.calls import Call, reports_failed_event
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.payload import format_plain
 
 from .columns import Row, format_row
@@ -40,7 +40,7 @@ class BriefLines:
         self.first_at: float | None = None
         """The time of the first line."""
 
-    def print(self, entry: Entry, depth: int | None = None) -> None:
+    def print(self, entry: ActivityEntry, depth: int | None = None) -> None:
         """Print an entry. `depth` is its level in a trace."""
         view = self._view
         self.first_at = self.first_at or entry.at
@@ -77,7 +77,7 @@ class BriefLines:
         is_at_home = node in (str(home), self._view.node_names.names.get(home))
         return name if is_at_home else self._view.node_names.address(_KEY.sub(r"\1…", address))
 
-    def _format_reason(self, entry: Entry) -> list[str]:
+    def _format_reason(self, entry: ActivityEntry) -> list[str]:
         if not (self._has_reasons or reports_failed_event(entry.call.response)):
             return []
         reason = entry.call.request.undelivered.partition(": ")[2]
@@ -85,7 +85,7 @@ class BriefLines:
             reason = f"{error['code']}: {error['message']}" if entry.job else error["message"]
         return _wrap(one_line(truncate(reason, MAX_REASON_CHARACTERS)), "    ")
 
-    def _read_payloads(self, entry: Entry) -> tuple[dict[str, Any], list[str]]:
+    def _read_payloads(self, entry: ActivityEntry) -> tuple[dict[str, Any], list[str]]:
         """Return an entry's headers and bodies, if they are wanted, as fields and as rows."""
         call, job = entry.call, entry.job
         if self._view.payloads is None or (job and job.data is None):
@@ -125,7 +125,7 @@ def _format_body(text: str) -> list[str]:
     return rows
 
 
-def _format_outcome(entry: Entry) -> str:
+def _format_outcome(entry: ActivityEntry) -> str:
     """Return the outcome, with a job's attempt if it is a repeated one or will be repeated."""
     job = entry.job
     if job is None:

@@ -4,7 +4,7 @@ from typing import Any
 
 from covey.bus.capture.record import Record
 from covey.cli.tap.model.calls import Call
-from covey.cli.tap.model.entries import Entry
+from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.handlers import Handlers
 from covey.cli.tap.model.routine import is_routine
 
@@ -37,7 +37,9 @@ class BriefTraceView(TraceView):
             if self.folds and not is_all_routine and not span.job and is_routine(span.response or span.first):
                 self._folded += 1
             else:
-                self._output.print(Entry(call, self.processes.likely_label(call.request.source), span.job), depth)
+                self._output.print(
+                    ActivityEntry(call, self.processes.likely_label(call.request.source), span.job), depth
+                )
 
     def print_summary(self) -> None:
         self._output.print_summary(self._folded)

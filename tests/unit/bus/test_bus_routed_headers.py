@@ -10,7 +10,7 @@ from covey.bus.messages import Hello, Kind, NodeInfo, Role, WorkerOptions
 from covey.bus.peers.join_filter import JoinFilter
 from covey.bus.peers.waiting import Waiting
 from covey.bus.server.events.retained_files import RetainedFiles
-from covey.bus.server.routing.jobs import Job
+from covey.bus.server.routing.jobs import PoolJob
 from covey.bus.server.routing.router import Router
 from support.bus.router import envelope_of, errors_in, event, make_router, reply, request, subscribe_message
 
@@ -105,7 +105,7 @@ def test_a_retained_batch_keeps_its_last_headers_across_a_restart(router: Router
 
 def test_waiting_messages_hold_no_uncounted_headers(router: Router) -> None:
     message = request(headers=(LARGEST,))
-    job = Job(router.clients["a"], "a@1", Role.ADMIN, 0, "", message, b"", 0.0, 5.0)
+    job = PoolJob(router.clients["a"], "a@1", Role.ADMIN, 0, "", message, b"", 0.0, 5.0)
     assert job.size > MAX_HEADERS_BYTES
     waiting = Waiting.create(0.0, Kind.REQUEST, [codec.encode_envelope(message), b""], "store")
     assert waiting.size > MAX_HEADERS_BYTES
