@@ -12,7 +12,7 @@ from typing import Any
 
 import lz4.block
 import msgspec
-from covey.bus.routine import BUILT_IN
+from covey.bus.routine import CORE_CLIENTS
 from covey.config.secrets.known_secrets import scrub, scrub_data
 from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_attributes, from_wire
 
@@ -45,7 +45,6 @@ Invalid UTF-8 is a ValueError, and a map as a key has been a TypeError in some v
 """
 
 _EVENT, _CONTROL = Kind.EVENT, Kind.CONTROL  # Looking up an enum member costs as much as a function call.
-_OWN_TOPICS = tuple(f"{name}." for name in (*BUILT_IN, "controller"))
 _VERSION = bytes([PROTOCOL])
 _START_WITHOUT_HEADERS = _VERSION + b"\xdc\x00\x16"  # The msgpack marker of an array of 22 fields.
 _START_WITH_HEADERS = _VERSION + b"\xdc\x00\x17"
@@ -158,17 +157,26 @@ def encode_item(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
     return data
 
 
-def encode_with_secrets(value: Any, topic: str = "") -> bytes:
+def topic_prefixes(built_in: tuple[str, ...]) -> tuple[str, ...]:
+    """Return how the topics of these clients of covey's own, and those of the controllers, begin."""
+    return tuple(f"{name}." for name in (*built_in, "controller"))
+
+
+_CORE_TOPICS = topic_prefixes(CORE_CLIENTS)
+
+
+def encode_with_secrets(value: Any, topic: str = "", own_topics: tuple[str, ...] = _CORE_TOPICS) -> bytes:
     """Like `encode_item`, but accept pydantic's secrets, with the marks that hide them from taps.
 
     covey's own services still refuse them, because they store or pass on what they get, which loses the marks. They
     also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
+    `own_topics` has their `topic_prefixes`.
     """
-    is_plain_only = "numpy" in sys.modules and topic.startswith(_OWN_TOPICS)
+    is_plain_only = "numpy" in sys.modules and topic.startswith(own_topics)
     try:
         return encode_item(value, _encode_plain_data if is_plain_only else encode)
     except TypeError:
-        if topic.startswith(_OWN_TOPICS):
+        if topic.startswith(own_topics):
             raise
         return encode_item(value, _encode_secrets)
 

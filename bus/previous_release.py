@@ -6,7 +6,18 @@ those of 0.10.0, so add nothing to them. Delete this file in the release after 0
 
 from functools import lru_cache
 
-from covey.bus.routine import CHECKS, NEVER, PLAIN, ROUTINE, WAITING
+from covey.bus.routine import CHECKS, NEVER, PLAIN, ROUTINE, WAITING, class_in_trace, trace_prefixes
+
+EXPECTED_FEATURES = ("covey-queue.offers",)
+"""A node of 0.10.0 suspects a peer of being outdated unless it announces this, even if the queue is disabled."""
+
+# The checks of these clients are routine.
+_OWN_TRACES = trace_prefixes(
+    (
+        *("backups", "bus", "bus/locator", "controllers", "covey-queue", "dcm", "failover", "groups", "liveness"),
+        *("registry", "resources"),
+    )
+)
 
 # These methods change nothing, whatever their arguments.
 _READ_METHODS = {
@@ -109,6 +120,11 @@ def changes_nothing(service: str, topic: str) -> bool:
     """Whether a request to a service is for a read method. The service ignores what follows a method's name."""
     method = topic.removeprefix(f"{service}.").partition(".")[0]
     return method in _READ_METHODS.get("controller" if service.startswith("controller.") else service, ())
+
+
+def captured_class_of(topic: str, cause: str) -> str:
+    """Return the class of a message that 0.10.0 has captured in a trace."""
+    return class_in_trace(traffic_class_of(topic), cause, _OWN_TRACES)
 
 
 @lru_cache(maxsize=512)

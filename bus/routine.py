@@ -13,17 +13,17 @@ POLL_PREFIX = "poll:"
 JOB_TRACE_PREFIX = "job:"
 """Begins the trace id of what the attempts at a job send."""
 
-COMPONENTS = ("bus", "controllers", "dcm", "failover", "groups", "liveness", "registry", "resources")
-"""The addresses of covey's own processes that work in the background."""
+CORE_COMPONENTS = ("bus", "controllers", "dcm", "groups", "liveness", "registry", "resources")
+"""The addresses of the processes that every node has."""
 
-BUILT_IN = (*COMPONENTS, "backups", "bus/locator", "covey-queue")
-"""The names of covey's own clients."""
+CORE_CLIENTS = (*CORE_COMPONENTS, "bus/locator")
+"""The clients of covey's own that the bus knows. The layers above pass it the full list, as `built_in`."""
 
 # The traffic classes. Their values are sent and recorded.
 PLAIN = "plain"
 """Routine only in the trace of a poll. It is the class of whatever declares none."""
 CHECKS = "checks"
-"""Routine in the trace of a poll, and in one that a client of covey's own has begun."""
+"""Routine in the trace of a poll, and in one that a client of covey's own has begun, where it is `ROUTINE`."""
 ROUTINE = "routine"
 """Routine in any trace."""
 WAITING = "waiting"
@@ -33,7 +33,7 @@ NEVER = "never"
 
 ROUTINE_CAUSES: dict[str, tuple[str, ...]] = {
     PLAIN: (POLL_PREFIX,),
-    CHECKS: (POLL_PREFIX, *(f"{client}@" for client in BUILT_IN)),
+    CHECKS: (POLL_PREFIX,),
     ROUTINE: ("",),
     WAITING: ("",),
     NEVER: (),
@@ -47,8 +47,18 @@ ROUTINE_TOPICS = (
 """The routine topics that have no `@verb`: the broker's events, the daemon's ping, and labels that senders choose."""
 
 
+def trace_prefixes(clients: tuple[str, ...]) -> tuple[str, ...]:
+    """Return how the ids of the traces of these clients begin."""
+    return tuple(f"{client}@" for client in clients)
+
+
+def class_in_trace(traffic_class: str, cause: str, own_traces: tuple[str, ...]) -> str:
+    """Return the class that a message is captured with. `own_traces` has the `trace_prefixes` of covey's clients."""
+    return ROUTINE if traffic_class == CHECKS and cause.startswith(own_traces) else traffic_class
+
+
 def is_routine_traffic(traffic_class: str, cause: str) -> bool:
-    """Whether a message with this trace id is routine, whatever its outcome. An unknown class counts as plain."""
+    """Whether a message with this `class_in_trace` is routine, whatever its outcome. An unknown class is plain."""
     return cause.startswith(ROUTINE_CAUSES.get(traffic_class, POLL_PREFIX))
 
 
@@ -62,9 +72,9 @@ def is_expected_error(topic: str, traffic_class: str, code: str | None) -> bool:
     return code == Cancelled.code if traffic_class == WAITING else code == KeyNotFound.code
 
 
-def is_fault(topic: str, traffic_class: str, cause: str, code: str | None) -> bool:
+def is_fault(topic: str, traffic_class: str, cause: str, code: str | None, built_in: tuple[str, ...]) -> bool:
     """Whether an error must stay visible although its call is routine. Those of a starting cluster need not."""
-    if code == NoService.code and cause.startswith(POLL_PREFIX) and _may_be_absent(topic, traffic_class):
+    if code == NoService.code and cause.startswith(POLL_PREFIX) and _may_be_absent(topic, traffic_class, built_in):
         return False
     if code == JobNotFound.code and cause.startswith(POLL_PREFIX):  # An app's scheduler looks for its jobs.
         return False
@@ -73,10 +83,10 @@ def is_fault(topic: str, traffic_class: str, cause: str, code: str | None) -> bo
     return not is_expected_error(topic, traffic_class, code)
 
 
-def _may_be_absent(topic: str, traffic_class: str) -> bool:
+def _may_be_absent(topic: str, traffic_class: str, built_in: tuple[str, ...]) -> bool:
     """Whether a poll may ask for a service that has not started, and has thus declared nothing."""
     service = topic.partition(".")[0]
-    if service in COMPONENTS:  # A waiting command asks them before they have started.
+    if service in CORE_COMPONENTS:  # A waiting command asks them before they have started.
         return True
     # A status display also asks those that start on demand. Whoever waits at one of them needs it.
-    return service in (*BUILT_IN, "controller") and traffic_class not in (WAITING, NEVER)
+    return service in (*built_in, "controller") and traffic_class not in (WAITING, NEVER)

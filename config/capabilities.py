@@ -14,8 +14,8 @@ UPGRADE_HINT = "stop covey on all nodes, upgrade all of them, and then start the
 NEWEST_PEER_FEATURE = "resources.references"
 """A name that no outdated node announces."""
 
-PEER_FEATURES = ("covey-queue.offers", "files.private-keys", NEWEST_PEER_FEATURE)
-"""What a node of 0.10.0 expects its peers to announce. The queue announces its format by itself."""
+PEER_FEATURES = ("files.private-keys", NEWEST_PEER_FEATURE)
+"""What a node of 0.10.0 expects its peers to announce. The names of optional features are declared above this layer."""
 
 SCOPED_REQUEST_IDS = "registry.scoped-ids"
 """The node lets a request id count only for its write's keys, where 0.10.0 lets it count for any."""

@@ -92,12 +92,6 @@ def test_a_method_that_the_previous_release_gives_a_role_is_still_read_only() ->
 
 OPTIONAL_FEATURE = re.compile(r"(?:\b|_)(failover|covey.queue|backups|celery)(?:\b|_)", re.IGNORECASE)
 
-MAY_NAME_FEATURES = {
-    "bus/previous_release.py": None,  # All of it is what 0.10.0 needs.
-    "config/capabilities.py": {"covey-queue.offers"},  # 0.10.0 expects its peers to announce this.
-    "bus/routine.py": {"backups", "covey-queue", "failover"},  # These are clients, whose names begin trace ids.
-}
-
 
 def find_optional_features(source: str) -> Iterator[str]:
     """Yield the identifiers and strings that name an optional feature. Text for people, which has spaces, may."""
@@ -118,8 +112,8 @@ def test_the_bus_and_layer_0_name_no_optional_feature() -> None:
         source = path.read_text()
         if OPTIONAL_FEATURE.search(source) and (names := set(find_optional_features(source))):
             found[str(path.relative_to(ROOT))] = names
-    assert found.keys() == MAY_NAME_FEATURES.keys()
-    assert {path: names for path, names in found.items() if MAY_NAME_FEATURES[path] not in (None, names)} == {}
+    del found["bus/previous_release.py"]  # All of it is what 0.10.0 needs.
+    assert found == {}
 
 
 def test_middleware_spares_each_method_that_every_component_calls() -> None:

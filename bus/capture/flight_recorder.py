@@ -22,7 +22,7 @@ from typing import Any
 
 from covey.bus.codec import MAX_BATCH_ITEMS, is_valid_envelope
 from covey.bus.messages import RESPONSE_KINDS, Envelope
-from covey.bus.routine import PLAIN, ROUTINE_CAUSES, is_routine_traffic
+from covey.bus.routine import CHECKS, CORE_CLIENTS, PLAIN, ROUTINE_CAUSES, trace_prefixes
 from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
 
@@ -60,7 +60,13 @@ class Replay:
     """
 
     def __init__(
-        self, stores: list[list[Block]], node: int, routine_since: float, failed: set[Call], classes: Mapping[str, str]
+        self,
+        stores: list[list[Block]],
+        node: int,
+        routine_since: float,
+        failed: set[Call],
+        classes: Mapping[str, str],
+        built_in: tuple[str, ...],
     ) -> None:
         self._entries = heapq.merge(*map(_read_blocks, stores), key=lambda entry: entry.at)
         self._count = sum(block.count for blocks in stores for block in blocks)
@@ -68,6 +74,8 @@ class Replay:
         self._routine_since = routine_since
         self._failed_calls = failed
         self._classes = classes
+        self._built_in = built_in
+        self._own_traces = trace_prefixes(built_in)
         self._clock_offset = time.time() - time.monotonic()
 
     def __len__(self) -> int:
@@ -81,6 +89,7 @@ class Replay:
         entry = next(self._entries)
         message = entry.decode(self._node, self._clock_offset)
         message.traffic_classes = self._classes
+        message.own_traces = self._own_traces
         if entry.at > self._routine_since:
             return message
         # Among the users' messages are routine requests that shared a batch, or came before their method's first reply.
@@ -90,18 +99,21 @@ class Replay:
 
     def _outlasts_routine(self, record: Record) -> bool:
         """Whether an item is kept longer than routine traffic: a user's message, a fault or a fault's request."""
-        return not record.is_routine or record.has_fault or (record.source, record.id) in self._failed_calls
+        is_failed_request = (record.source, record.id) in self._failed_calls
+        return not record.is_routine or record.has_fault(self._built_in) or is_failed_request
 
 
 class Recorder:
-    """Keep the newest messages of each store."""
+    """Keep the newest messages of each store. `built_in` has the names of covey's own clients."""
 
-    def __init__(self, traffic_classes: TrafficClasses | None = None) -> None:
+    def __init__(self, traffic_classes: TrafficClasses | None = None, built_in: tuple[str, ...] = CORE_CLIENTS) -> None:
         self._classes = (traffic_classes or TrafficClasses()).by_topic
+        self._built_in = built_in
+        self._routine_causes = ROUTINE_CAUSES | {CHECKS: ROUTINE_CAUSES[CHECKS] + trace_prefixes(built_in)}
         self._routine_responses: Counter[str] = Counter()
         self._users = MessageRing()
         self._routine = MessageRing()
-        self._faults = RoutineFaults(self._classes)
+        self._faults = RoutineFaults(self._classes, built_in)
         self._unsorted: list[tuple[Envelope, RingEntry, int]] = []
         self._started_at = time.monotonic()
 
@@ -138,7 +150,7 @@ class Recorder:
             caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
             cause = causes[0] if causes else caller
             traffic_class = self._classes.get(envelope.topic.removesuffix(START_SUFFIX), PLAIN)
-            is_routine = cause.startswith(ROUTINE_CAUSES[traffic_class])
+            is_routine = cause.startswith(self._routine_causes[traffic_class])
         ring = self._users
         if is_routine:
             ring = self._routine
@@ -158,7 +170,8 @@ class Recorder:
         caller = envelope.destination if envelope.kind in RESPONSE_KINDS else source
         topics = [topic.removesuffix(START_SUFFIX) for topic in _list_item_topics(envelope)]
         items = zip(topics, cycle(envelope.causes or ("",)))
-        return all(is_routine_traffic(self._classes.get(topic, PLAIN), cause or caller) for topic, cause in items)
+        prefixes = self._routine_causes
+        return all((cause or caller).startswith(prefixes[self._classes.get(topic, PLAIN)]) for topic, cause in items)
 
     def _add_to_counts(self, envelope: Envelope) -> None:
         """Count calls when the latency histograms do: a stream at its start, and any other call at its response."""
@@ -216,7 +229,7 @@ class Recorder:
         # Later faults are still among the routine traffic.
         if faults := [entry for entry in self._faults.entries() if since < entry.at <= routine_since]:
             stores.append([Block.of(faults)])
-        return Replay(stores, node, routine_since, self._faults.calls(), self._classes)
+        return Replay(stores, node, routine_since, self._faults.calls(), self._classes, self._built_in)
 
 
 def _list_item_topics(envelope: Envelope) -> list[str]:

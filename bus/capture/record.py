@@ -11,8 +11,8 @@ import msgspec
 from covey.bus import codec
 from covey.bus.headers import check_received_headers, decoded_size
 from covey.bus.messages import Envelope, Kind, NodeInfo
-from covey.bus.previous_release import traffic_class_of
-from covey.bus.routine import PLAIN, ROUTINE, is_fault, is_routine_traffic
+from covey.bus.previous_release import captured_class_of
+from covey.bus.routine import PLAIN, ROUTINE, class_in_trace, is_fault, is_routine_traffic
 from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import without_user_label
 from covey.errors import Malformed, TooLarge
@@ -30,7 +30,7 @@ class Record(msgspec.Struct, frozen=True):
     (0: none). `lost` counts the matching items dropped just before this one.
     `undelivered` says why an event reached nobody. `error` has an error's code, and for an admin its message and hint.
     `headers` are as confidential as the body, and are empty for a reader who does not get bodies.
-    `declared_class` is the topic's traffic class. 0.10.0 leaves it empty, and sets and reads only `declared_routine`.
+    `declared_class` is its `class_in_trace`. 0.10.0 leaves it empty, and sets and reads only `declared_routine`.
     `retained` marks the copy of an earlier event, for a new subscriber or a restarted broker.
     """
 
@@ -57,19 +57,22 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def traffic_class(self) -> str:
-        """The traffic class of its topic, whichever release has captured it."""
-        return self.declared_class or (ROUTINE if self.declared_routine else traffic_class_of(self.topic))
+        """The traffic class of its topic in its trace, whichever release has captured it."""
+        return self.declared_class or (ROUTINE if self.declared_routine else captured_class_of(self.topic, self.cause))
 
     @property
     def is_routine(self) -> bool:
         """Whether it belongs to routine traffic, whatever its outcome."""
         return is_routine_traffic(self.traffic_class, self.cause)
 
-    @property
-    def has_fault(self) -> bool:
-        """Whether it was refused or dropped, or is an error that normal operation does not have."""
+    def has_fault(self, built_in: tuple[str, ...]) -> bool:
+        """Whether it was refused or dropped, or is an error that normal operation does not have.
+
+        `built_in` has the names of covey's own clients.
+        """
         if self.kind == "error":
-            return is_fault(self.topic, self.traffic_class, self.cause, (self.read_error() or {}).get("code"))
+            code = (self.read_error() or {}).get("code")
+            return is_fault(self.topic, self.traffic_class, self.cause, code, built_in)
         return self.undelivered.startswith(("refused", "dropped"))
 
     @property
@@ -121,6 +124,8 @@ class CapturedMessage:
 
     traffic_classes: Mapping[str, str] = MappingProxyType({})
     """The classes of the topics that are not plain."""
+    own_traces: tuple[str, ...] = ()
+    """How the ids of the traces of covey's own clients begin. A recorded class already takes account of them."""
 
     def __init__(
         self,
@@ -204,7 +209,7 @@ class CapturedMessage:
                     headers=envelope.item_headers(index) if has_headers else {},
                     declared_routine=traffic_class == ROUTINE,
                     retained=kind is Kind.EVENT and self.is_retained,
-                    declared_class=traffic_class,
+                    declared_class=class_in_trace(traffic_class, trace_id, self.own_traces),
                 )
             )
         return records

@@ -39,7 +39,8 @@ class Fault(msgspec.Struct, frozen=True):
 class RoutineFaults:
     """The newest faults."""
 
-    def __init__(self, traffic_classes: Mapping[str, str]) -> None:
+    def __init__(self, traffic_classes: Mapping[str, str], built_in: tuple[str, ...]) -> None:
+        self._built_in = built_in
         self._traffic_classes = traffic_classes
         self.evicted_until = -math.inf
         """The time of the latest fault that was evicted."""
@@ -79,7 +80,7 @@ class RoutineFaults:
         """Store an unexpected error with the requests that it answers, and evict the oldest faults to make room."""
         message = error.decode()
         message.traffic_classes = self._traffic_classes
-        calls = [(record.destination, record.id) for record in message.records if record.has_fault]
+        calls = [(record.destination, record.id) for record in message.records if record.has_fault(self._built_in)]
         if not calls:
             return
         requests = [self._open_requests[call] for call in calls if call in self._open_requests]

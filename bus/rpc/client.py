@@ -45,7 +45,7 @@ from covey.bus.messages import (
     Welcome,
     WorkerOptions,
 )
-from covey.bus.routine import BUILT_IN, CHECKS, POLL_PREFIX
+from covey.bus.routine import CHECKS, CORE_CLIENTS, POLL_PREFIX
 from covey.bus.streams import START_SUFFIX
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from covey.bus.transport.inproc import Pipe, listener_at
@@ -151,6 +151,9 @@ class _Deferred:
 class Client:
     """A connection to the bus, created by `connect`. Use it only on the event loop that created it."""
 
+    _BUILT_IN: tuple[str, ...] = CORE_CLIENTS
+    """The names of covey's own clients. `covey.Connection` adds those of the optional components."""
+
     def __init__(self, endpoint: str, name: str = "", component: bool = False, read_only: bool = False) -> None:
         self.name = name
         self.read_only = False
@@ -169,6 +172,7 @@ class Client:
         self._endpoint = endpoint
         self._requested_name = name
         self._is_component = component
+        self._own_topics = codec.topic_prefixes(self._BUILT_IN)
         self.wants_read_only = read_only
         self._sequences: dict[str, tuple[int, int]] = {}
         # The broker answers hellos in order, so each has an entry here, which is None if nobody waits for it.
@@ -206,7 +210,8 @@ class Client:
         self._inbox = Inbox(self._consume, self._outbox.connection.read_ahead)
         self._receive = self._inbox.put if self._is_component else self._consume
         self._calls = PendingCalls(
-            lambda count: self._subscriptions.count_losses(undecodable=count), unpacks_arrays=self.name not in BUILT_IN
+            lambda count: self._subscriptions.count_losses(undecodable=count),
+            unpacks_arrays=self.name not in self._BUILT_IN,
         )
         self._transports = ThreadTransports(LoopTransport(self._outbox, self._calls))
         progress = None if self._is_component else Progress(self._report_progress)  # Components are not probed.
@@ -717,7 +722,7 @@ class Client:
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
-        return encode_body(topic, value, allows_secrets=True)
+        return encode_body(topic, value, self._own_topics)
 
     def _send_control(self, topic: str, body: bytes) -> None:
         if self._closed or self._disconnected:
@@ -1019,10 +1024,10 @@ def read_drain(drain: DurationLike) -> float:
     return seconds
 
 
-def encode_body(topic: str, value: Any, allows_secrets: bool = False) -> bytes:
+def encode_body(topic: str, value: Any, own_topics: tuple[str, ...]) -> bytes:
     """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
-        return codec.encode_with_secrets(value, topic) if allows_secrets else encode_item(value)
+        return codec.encode_with_secrets(value, topic, own_topics)
     except TypeError as error:
         raise UsageError(f"the message for '{topic}' cannot be sent: {error}") from None
 

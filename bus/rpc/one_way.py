@@ -46,7 +46,7 @@ def prepare_send(
     topic = f"{service}.{verb}.{about}" if about else f"{service}.{verb}"
     try:
         body = keywords if arguments is None else _merge_arguments(arguments, keywords)
-        item = encode_body(topic, body, allows_secrets=True)
+        item = encode_body(topic, body, bus._own_topics)
         destination = bus._destination(service, node)
         cause = cause or current_cause.get()
         message = OneWay(REQUEST, destination, topic, item, cause, bus.binding.cluster_id, current_headers.get())
@@ -71,7 +71,7 @@ def prepare_publish(
     if durable or id is not None or give_up_after is not None:
         return None
     try:
-        item = encode_body(topic, body, allows_secrets=True)
+        item = encode_body(topic, body, bus._own_topics)
         message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())
         bus._outbox.check(message.destination, topic, message.cluster, message.cause)
     except CoveyError as error:

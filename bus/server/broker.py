@@ -23,6 +23,7 @@ from covey.bus.messages import (
     Role,
     SubnetRoute,
 )
+from covey.bus.routine import CORE_CLIENTS
 from covey.bus.rpc.calls.lost_sends import LostSends
 from covey.bus.timers import call_aligned
 from covey.bus.transport.inproc import listeners
@@ -53,7 +54,7 @@ class BrokerSettings(msgspec.Struct, frozen=True):
     `roles` maps uids to roles; root and the daemon's user are always admins. `grants` has the permissions of
     applications, or is None until the DCM sends them. `reserved` names belong to components.
     `keys` selects curve mode, with a join port for `join_topics`. `lab` allows simulated partitions. Taps redact
-    matches of the pattern `secret`, and the bodies of `hidden` topics.
+    matches of the pattern `secret`, and the bodies of `hidden` topics. `built_in` names covey's own clients.
     """
 
     folder: str
@@ -67,6 +68,7 @@ class BrokerSettings(msgspec.Struct, frozen=True):
     lab: bool = False
     secret: str = ""
     hidden: tuple[str, ...] = ()
+    built_in: tuple[str, ...] = CORE_CLIENTS
 
 
 class Broker:
@@ -77,7 +79,7 @@ class Broker:
         self.endpoint = f"inproc://covey-broker-{os.getpid()}-{next(_inproc_names)}"
         self.router = router = Router(settings.reserved)
         redaction = Redaction(settings.secret, settings.hidden)
-        self.capture = Capture(router.directory, redaction, router.exchange.traffic_classes)
+        self.capture = Capture(router.directory, redaction, router.exchange.traffic_classes, settings.built_in)
         self.taps = self.capture.taps
         self.recorder = self.capture.recorder
         self._lost_sends = LostSends()

@@ -13,6 +13,7 @@ from covey.bus.messages import (
     Envelope,
     Kind,
 )
+from covey.bus.routine import trace_prefixes
 from covey.bus.streams import PROVIDER_PREFIX
 
 from .routing.directory import Directory
@@ -28,12 +29,15 @@ Noted = tuple[str, Envelope, bytes, str, Any, float, str]
 class Capture:
     """Before it routes a message, the broker only appends it to `noted`, which keeps it ahead of its consequences."""
 
-    def __init__(self, directory: Directory, redaction: Redaction, traffic_classes: TrafficClasses) -> None:
+    def __init__(
+        self, directory: Directory, redaction: Redaction, traffic_classes: TrafficClasses, built_in: tuple[str, ...]
+    ) -> None:
         self.taps = Taps(redaction)
-        self.recorder = Recorder(traffic_classes)
+        self.recorder = Recorder(traffic_classes, built_in)
         self.noted: list[Noted] = []
         self._directory = directory
         self._traffic_classes = traffic_classes.by_topic
+        self._own_traces = trace_prefixes(built_in)
 
     def store_noted(self) -> None:
         """Pass on the noted messages, except those of the taps themselves, and the calls that read streams."""
@@ -52,6 +56,7 @@ class Capture:
                 arrived_at = time.time() - (time.monotonic() - now)
                 message = CapturedMessage(arrived_at, node, direction, envelope, source, body, 0, undelivered)
                 message.traffic_classes = self._traffic_classes
+                message.own_traces = self._own_traces
                 self.taps.offer(message)
 
     def store(self, direction: str, envelope: Envelope, body: bytes) -> None:

@@ -18,6 +18,8 @@ Field = Literal["keys", PatternField]
 
 UNKNOWN_GRANTS_HINT = "applications have no permissions until the node has joined; see `covey node show`"
 
+READ_ONLY_HINT = "this connection is read-only; open one without `read_only`"
+
 OPEN_TOPICS = frozenset({"liveness.clock"})
 """The topics that every user may subscribe to. They have only status, and `TrustedClock` needs them."""
 
@@ -26,6 +28,7 @@ class Grant(msgspec.Struct, frozen=True):
     """The union of the entries of `applications` that list a user.
 
     `keys` has prefixes. The other permissions are patterns: a name, or the start of one followed by `*`.
+    `read_only` marks the empty grant of a read-only connection.
     """
 
     applications: tuple[str, ...] = ()
@@ -35,6 +38,7 @@ class Grant(msgspec.Struct, frozen=True):
     calls: tuple[str, ...] = ()
     topics: tuple[str, ...] = ()
     queues: tuple[str, ...] = ()
+    read_only: bool = False
 
     def require(self, field: PatternField, name: str) -> None:
         """Raise Denied unless a pattern in `field` covers the name: `locks`, `services`, `topics` or `queues`."""
@@ -43,6 +47,8 @@ class Grant(msgspec.Struct, frozen=True):
 
     def refusal(self, action: str, field: Field, missing: str) -> Denied:
         """Return the error for an action that would be allowed with the value `missing` in a field of an entry."""
+        if self.read_only:
+            return Denied(f"{action} needs the role operator, you have look", READ_ONLY_HINT)
         if not self.applications:
             hint = (
                 f"list the user in an entry of `applications` in the cluster file, with `{field}: [{missing!r}]`, "
@@ -70,7 +76,9 @@ class Grants:
 
     def of(self, uid: int, read_only: bool) -> Grant:
         """Return the grant of a client, which has none if it has asked to be `read_only`."""
-        if read_only or not self.by_uid:
+        if read_only:
+            return Grant(read_only=True)
+        if not self.by_uid:
             return NO_GRANT
         return self.by_uid.get(uid, NO_GRANT)
 

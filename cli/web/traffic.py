@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from covey.bus.routine import BUILT_IN
 from covey.cli.core.session import Session
 from covey.cli.tap.commands import WHOLE_HISTORY_SECONDS
 from covey.cli.tap.filtering import filters
 from covey.cli.tap.sources import recordings
 from covey.cli.tap.sources.capture import Capture
 from covey.cli.tap.views.view import View
+from covey.components.client.built_in import BUILT_IN
 from covey.errors import CoveyError
 
 from .tap_views import BatchView, MessagesView, StepsView

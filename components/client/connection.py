@@ -17,6 +17,7 @@ from covey.components.records.registry_keys import LOCKS_PREFIX
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, CoveyError, ServiceDied, Timeout, UsageError
 
+from .built_in import BUILT_IN
 from .groups import Group, GroupEvents
 from .locks.client import Lease, Lock, LockRenewal, Renewal, describe_contender, read_holders
 from .locks.lease_machine import LeaseMachine
@@ -43,6 +44,8 @@ hosted_nodes: dict[Path, tuple[threading.Thread, asyncio.AbstractEventLoop]] = {
 
 class Connection(Client):
     """A bus client that also has the `registry` and the `resources`, joins groups, and holds leases and locks."""
+
+    _BUILT_IN = BUILT_IN
 
     def __init__(
         self,

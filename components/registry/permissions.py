@@ -17,7 +17,7 @@ from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.services.service import Request
 from covey.bus.server.grant_lookup import fetch_grant
-from covey.bus.server.grants import Grant, matches_any
+from covey.bus.server.grants import READ_ONLY_HINT, Grant, matches_any
 from covey.components.client.grant_cache import GrantCache
 from covey.components.interfaces.registry import LeaseDetails, ListResult, Operation
 from covey.components.interfaces.resources import ACTOR_LOCKS
@@ -199,7 +199,9 @@ def _check_own_lease(grant: Grant, request: Request, lease: LeaseDetails) -> Non
 def _check_grant(grant: Grant, keys: Sequence[str]) -> None:
     if not keys and not grant.applications:
         hint = f"list the user in `applications` with `locks: [NAME]` or `keys: [PREFIX]`, or {_OPERATOR_HINT}"
-        raise Denied("leases and transactions need the role operator, you have look", hint)
+        raise Denied(
+            "leases and transactions need the role operator, you have look", READ_ONLY_HINT if grant.read_only else hint
+        )
     for key in keys:
         if not key.startswith(USER_PREFIX):
             raise Denied(f"the key {key[:80]!r} is outside {USER_PREFIX}, so only covey's components may write it")

@@ -13,9 +13,9 @@ from functools import partial, reduce
 from typing import NamedTuple
 
 from covey.bus.capture.tap import FIELDS
-from covey.bus.routine import COMPONENTS
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.processes import Processes
+from covey.components.client.built_in import COMPONENTS
 from covey.config.expressions.expression import Binary, Items, Literal, Name, Node, Unary, format_expression, parse
 from covey.config.expressions.predicate import compile_predicate
 from covey.errors import BadExpression

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from covey.bus.capture.tap import FIELDS
-from covey.bus.routine import BUILT_IN
+from covey.components.client.built_in import BUILT_IN
 from covey.config.expressions.expression import (
     Binary,
     Call,

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from covey.bus.capture.record import Record
 from covey.bus.streams import is_stream
+from covey.components.client.built_in import BUILT_IN
 
 from .calls import GRACE_SECONDS, Call, Calls
 from .entries import ActivityEntry, Unanswered
@@ -117,7 +118,8 @@ class Activity:
         entry = ActivityEntry(call, sender, unanswered=self._describe_unanswered(call))
         if not self._is_wanted(entry):
             return
-        has_fault = call.is_late or entry.outcome == "no answer" or any(each.has_fault for each in call.messages)
+        has_failed = any(each.has_fault(BUILT_IN) for each in call.messages)
+        has_fault = call.is_late or entry.outcome == "no answer" or has_failed
         is_queue_start = self.hides_routine and self._queue_starts.explains(call)
         if is_queue_start or (self._is_hidden(call) and not has_fault):
             self.hidden += 1

@@ -5,7 +5,7 @@ handling one of its calls, events or jobs. If only one program on its node can b
 """
 
 from covey.bus.capture.record import Record
-from covey.bus.routine import BUILT_IN
+from covey.components.client.built_in import BUILT_IN
 
 from .calls import Calls
 from .jobs import EXCHANGE, Jobs

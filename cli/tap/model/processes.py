@@ -8,7 +8,8 @@ import re
 from fnmatch import filter as filter_names
 from typing import TYPE_CHECKING
 
-from covey.bus.routine import BUILT_IN, COMPONENTS, JOB_TRACE_PREFIX, POLL_PREFIX
+from covey.bus.routine import JOB_TRACE_PREFIX, POLL_PREFIX
+from covey.components.client.built_in import BUILT_IN, COMPONENTS
 
 from .recent import Recent
 

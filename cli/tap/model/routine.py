@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 from covey.bus.routine import WAITING, is_expected_error
+from covey.components.client.built_in import BUILT_IN
 
 if TYPE_CHECKING:
     from covey.bus.capture.record import Record
@@ -35,7 +36,7 @@ def is_expected(record: Record) -> bool:
 
 def is_routine(record: Record) -> bool:
     """Whether a message may be hidden as routine."""
-    return record.is_routine and not record.has_fault
+    return record.is_routine and not record.has_fault(BUILT_IN)
 
 
 def is_terminal(stream: Stream) -> bool:

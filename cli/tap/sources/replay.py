@@ -16,7 +16,6 @@ from covey.bus.capture.capture_file import STATE_TOPIC
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body, unpack_body
 from covey.bus.messages import NodeInfo
-from covey.bus.routine import BUILT_IN
 from covey.bus.server.broker import Broker, BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.text.node_names import format_node
@@ -24,6 +23,7 @@ from covey.cli.core.output import print_note
 from covey.cli.core.session import Session
 from covey.cli.tap.views.summary import format_count, join_words
 from covey.cli.tap.views.view import View
+from covey.components.client.built_in import BUILT_IN
 from covey.components.operations.node_numbers import node_number
 from covey.errors import InvalidFile, NotFound, Refused
 

@@ -15,7 +15,6 @@ from typing import Any
 from covey.bus.capture.record import Record, RecordedPeriods
 from covey.bus.capture.trace_selector import w3c_trace_id
 from covey.bus.messages import FIRST_RECEIPT_ID
-from covey.bus.routine import COMPONENTS
 from covey.bus.text.control_characters import one_line
 from covey.bus.text.trace_ids import is_short_trace_id
 from covey.cli.core.output import print_note
@@ -23,6 +22,7 @@ from covey.cli.tap.model.jobs import JOB_TOPICS, JobStep, find_time
 from covey.cli.tap.model.processes import ANONYMOUS, Processes, is_from_broker, service_of
 from covey.cli.tap.model.routine import is_expected
 from covey.cli.tap.model.work import Selected, Work, needs_all_traces
+from covey.components.client.built_in import COMPONENTS
 from covey.errors import NoService, UsageError
 
 from .pairs import PairView

@@ -149,7 +149,7 @@ class Producer:
     def _encode_body(self, topic: str, body: object) -> msgspec.Raw:
         """Return a body as it is sent in every try, however other tasks change it. Raises TooLarge or UsageError."""
         with _refusing_locally(self._METHOD):
-            encoded = encode_body(topic, body, allows_secrets=True)
+            encoded = encode_body(topic, body, self._bus._own_topics)
             check_size(f"the body for '{topic}' has", len(encoded), self._MAX_BYTES)
             check_value(encoded)
         return msgspec.Raw(encoded)

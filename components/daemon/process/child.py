@@ -28,6 +28,7 @@ from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport.credentials_check import check_peer_credentials
 from covey.bus.transport.keys import load_keys
+from covey.components.client.built_in import BUILT_IN
 from covey.components.client.connection import Connection
 from covey.components.daemon.hosting.middleware import attach_middleware
 from covey.components.daemon.hosting.runner import run_plugin
@@ -345,4 +346,5 @@ def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
         lab=config.lab,
         secret=TOKEN_PATTERN,
         hidden=(PROBE_KEY_TOPIC,),
+        built_in=BUILT_IN,
     )

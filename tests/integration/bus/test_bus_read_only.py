@@ -44,8 +44,9 @@ async def test_a_connection_stays_read_only_after_a_reload_of_roles(folder: Path
             with pytest.raises(errors.Denied, match="you have look"):
                 await bus.call("bus", "drop_retained")
             await bus.publish("shop.sold", 1)
-            with pytest.raises(errors.Denied):
+            with pytest.raises(errors.Denied) as refused:
                 await bus.flush()
+            assert "read-only" in refused.value.hint
             await own.call("bus", "know_roles", roles={7: int(Role.ADMIN)})
 
 

@@ -237,3 +237,19 @@ async def test_the_queues_check_of_a_topic_is_no_part_of_the_publishers_trace(no
         await node.bus.publish("order.placed", 1, durable=True)
     checks = [record for record in await read_recorder(node.bus) if record.topic == "bus.reserved"]
     assert checks and all(record.is_routine for record in checks)
+
+
+@on_node
+async def test_an_optional_components_check_is_routine_but_a_programs_is_not(node):
+    expected = {"failover@1#1": True, "backups@1#1": True, "covey-queue@1#1": True, "shop@1#1": False}
+    for cause in expected:
+        await node.bus.call("dcm", "version", cause=cause)
+    found = {record.cause: record.is_routine for record in await read_recorder(node.bus) if record.cause in expected}
+    assert found == expected
+
+
+@on_node
+async def test_an_optional_component_that_has_not_started_is_no_fault_within_a_poll(node):
+    with covey.polling(node.bus), pytest.raises(covey.NoService):
+        await node.bus.call("backups", "ls")
+    assert ("ls", covey.NoService.code) not in list_lines(await read_recorder(node.bus))

@@ -165,3 +165,9 @@ def test_a_clients_retained_event_cannot_pose_as_the_recorders(topic: str, tmp_p
         ("bus@1", STATE_TOPIC),
         ("client-1@1", "store.put"),
     ]
+
+
+@pytest.mark.parametrize(("caller", "is_routine"), [("failover@1", True), ("dcm@1", True), ("shop@1", False)])
+def test_a_check_that_an_earlier_release_has_captured_is_routine_for_its_clients(caller: str, is_routine: bool) -> None:
+    record = Record(10.0, 1, "in", "request", caller, "registry", "registry.get", 1, f"{caller}#1", 0)
+    assert record.is_routine == is_routine
