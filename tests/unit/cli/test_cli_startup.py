@@ -27,6 +27,7 @@ SMALL_MODULES = {
     "covey.bus.routine",
     "covey.components",
     "covey.components.client",
+    "covey.components.client.built_in",
     "covey.components.client.routine_calls",
     "covey.components.system",
     "covey.components.system.operating_system",
