@@ -20,6 +20,9 @@ PEER_FEATURES = ("files.private-keys", NEWEST_PEER_FEATURE)
 SCOPED_REQUEST_IDS = "registry.scoped-ids"
 """The node lets a request id count only for its write's keys, where 0.10.0 lets it count for any."""
 
+PACKAGES = "packages"
+"""The node runs the packages that the cluster ships, and does not collect their wheels as unused contents."""
+
 
 def is_outdated(version: str) -> bool:
     """Return whether a version of covey precedes `OLDEST_PEER_RELEASE`."""

@@ -52,7 +52,7 @@ class Candidate:
     """Covers the package's files as they were installed, and so distinguishes two builds of one version."""
 
     @property
-    def shipped(self) -> bool:
+    def is_built_in(self) -> bool:
         """Whether the plugin is built in."""
         return self.package == OWN_PACKAGE
 
@@ -67,15 +67,15 @@ def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candi
     ordered = sorted(
         candidates,
         key=lambda candidate: (
-            not candidate.shipped,
+            not candidate.is_built_in,
             _normalize_package_name(candidate.package),
             candidate.group,
             candidate.name,
             candidate.value,
         ),
     )
-    taken = YIELDING.keys() & {(candidate.group, candidate.name) for candidate in ordered if not candidate.shipped}
-    ordered = [each for each in ordered if not (each.shipped and (each.group, each.name) in taken)]
+    taken = YIELDING.keys() & {(candidate.group, candidate.name) for candidate in ordered if not candidate.is_built_in}
+    ordered = [each for each in ordered if not (each.is_built_in and (each.group, each.name) in taken)]
     if not management.is_installed():  # The metadata of covey lists their components all the same.
         ordered = [each for each in ordered if not each.value.startswith(management.PACKAGE)]
     owners: dict[tuple[str, str], Candidate] = {}
@@ -205,7 +205,7 @@ def _mark_shadowed(candidate: Candidate, owner: Candidate) -> Candidate:
             f"{candidate.package} declares {candidate.name!r} twice: using {owner.value}, ignoring {candidate.value}"
         )
     else:
-        because = "built-in plugins take precedence" if owner.shipped else "its package name sorts first"
+        because = "built-in plugins take precedence" if owner.is_built_in else "its package name sorts first"
         conflict = f"both {owner.package} and {candidate.package} have a plugin {candidate.name!r}"
         reason = f"{conflict}; {owner.package} is used: {because}"
     return replace(candidate, shadowed=reason)

@@ -126,7 +126,7 @@ class PluginManager:
     def _new_plugin(self, candidate: Candidate) -> _Plugin:
         if candidate.name in self._blocked:
             return _Plugin(candidate, "blocked", self._blocked[candidate.name] or "blocked without a reason")
-        if self._safe and not candidate.shipped:
+        if self._safe and not candidate.is_built_in:
             return _Plugin(candidate, "blocked", "safe mode: only built-in plugins are loaded")
         if candidate.problem:
             return _Plugin(candidate, "failed", candidate.problem)
@@ -176,9 +176,9 @@ class PluginManager:
         try:
             entry = EntryPoint(plugin.candidate.name, plugin.candidate.value, plugin.candidate.group)
             # Controllers and components need no import timeout, because they have their own processes.
-            timed = plugin.candidate.group == "covey" and not plugin.candidate.shipped
+            timed = plugin.candidate.group == "covey" and not plugin.candidate.is_built_in
             loaded = _resolve_attribute((timed_import if timed else import_module)(entry.module), entry)
-            if not plugin.candidate.shipped:
+            if not plugin.candidate.is_built_in:
                 remember_sources(entry.module)
             step = "api"
             _check_api(loaded, entry.module)
@@ -237,7 +237,7 @@ class PluginManager:
             for implementation in implementations
             if not is_wrapper(implementation)
         ]
-        plain_calls.sort(key=lambda pair: (not pair[0].candidate.shipped, not pair[1].tryfirst, pair[1].trylast))
+        plain_calls.sort(key=lambda pair: (not pair[0].candidate.is_built_in, not pair[1].tryfirst, pair[1].trylast))
         call = partial(self._call_plain, hook_name, plain_calls, arguments)
         for implementation in filter(is_wrapper, implementations):  # pluggy lists the innermost wrapper first.
             call = partial(

@@ -53,7 +53,7 @@ class InstalledMiddleware:
         if not offers:
             raise self._explain_missing(name)
         # If the first one won, installing a package could silently replace a middleware that is in use.
-        if len(offers) > 1 and not offers[0].plugin.shipped:
+        if len(offers) > 1 and not offers[0].plugin.is_built_in:
             plugins = " and ".join(f"{offer.plugin.name} ({offer.plugin.package})" for offer in offers)
             raise PluginError(f"middleware {name!r} is supplied by the plugins {plugins}", "keep only one of them")
         return offers[0]

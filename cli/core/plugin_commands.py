@@ -37,7 +37,7 @@ def list_summaries() -> dict[str, str]:
 
     manager = PluginManager()
     with redirect_stdout(sys.stderr):  # A shell would take what a plugin prints for a completion.
-        for name in [plugin.name for plugin in manager.loadable("covey") if not plugin.shipped]:
+        for name in [plugin.name for plugin in manager.loadable("covey") if not plugin.is_built_in]:
             with suppress(TimeIsUp), time_limit(LISTING_SECONDS):
                 manager.load("covey", only=[name])
         with suppress(TimeIsUp), time_limit(LISTING_SECONDS):

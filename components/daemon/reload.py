@@ -200,7 +200,7 @@ class ReloadHandlers:
             await self._check_options(new, changes, installed)
             offers = await self._check_middleware(new, changes)
             if _changes_middleware(changes, new.middleware, [*self._plugins.middleware_offers, *offers]):
-                third_party = [plugin for plugin in installed if not (plugin.shipped or plugin.shadowed)]
+                third_party = [plugin for plugin in installed if not (plugin.is_built_in or plugin.shadowed)]
                 changes = _Changes(names, changes.plugins, third_party)
             outdated = await asyncio.to_thread(self._find_outdated, changes, installed)
             stopping = self._stopping_controllers(changes)
@@ -416,7 +416,7 @@ def _plugin_differences(before: Iterable[Candidate], after: Iterable[Candidate])
     return {
         key: "added" if key not in old else "removed" if key not in new else "updated"
         for key in sorted(old.keys() | new.keys())
-        if old.get(key) != new.get(key) and not (new.get(key) or old[key]).shipped
+        if old.get(key) != new.get(key) and not (new.get(key) or old[key]).is_built_in
     }
 
 

@@ -26,7 +26,7 @@ def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -
     if (
         name in RESERVED
         or name.startswith(RESERVED_PREFIXES)
-        or any(plugin.shipped and plugin.name == name for plugin in find_plugins())
+        or any(plugin.is_built_in and plugin.name == name for plugin in find_plugins())
     ):
         raise UsageError(f"{name!r} is taken: covey uses that name", "choose another name")
     directory = parent / f"covey-{name}"

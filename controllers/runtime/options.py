@@ -61,7 +61,7 @@ def create_controller(
 def has_work(candidate: Candidate, settings: Mapping[str, Any]) -> bool:
     """Whether a controller may have classes. A built-in one needs a description file or options."""
     options = (settings.get(candidate.name) or {}).get("options")
-    return bool(options) or not candidate.shipped or _has_description_file(candidate.value.partition(":")[0])
+    return bool(options) or not candidate.is_built_in or _has_description_file(candidate.value.partition(":")[0])
 
 
 @cache
@@ -72,7 +72,7 @@ def _has_description_file(module: str) -> bool:
 
 def known_options(plugins: PluginManager) -> OptionsOf:
     """Return a lookup for option models. Third-party options are accepted here and validated in their own process."""
-    builtin_names = {candidate.name for candidate in plugins.candidates(GROUP) if candidate.shipped}
+    builtin_names = {candidate.name for candidate in plugins.candidates(GROUP) if candidate.is_built_in}
 
     def options_of(name: str) -> type[BaseModel] | None:
         controller = plugins.load(GROUP, only=[name]).get(name) if name in builtin_names else None

@@ -98,7 +98,7 @@ def list_builtin_controllers(plugins: PluginManager, settings: Mapping[str, Any]
     return [
         candidate.name
         for candidate in plugins.loadable(GROUP)
-        if candidate.shipped and _is_enabled(candidate.name, settings) and options.has_work(candidate, settings)
+        if candidate.is_built_in and _is_enabled(candidate.name, settings) and options.has_work(candidate, settings)
     ]
 
 
@@ -157,8 +157,10 @@ async def serve_controllers(
 
 def _list_loggers(plugins: PluginManager, name: str, alone: bool) -> tuple[str, ...]:
     """Return the logger of a controller's package, or of a built-in one's module, and the root logger if `alone`."""
-    modules = [(each.value.partition(":")[0], each.shipped) for each in plugins.loadable(GROUP) if each.name == name]
-    own = [module if shipped else module.partition(".")[0] for module, shipped in modules]
+    modules = [
+        (each.value.partition(":")[0], each.is_built_in) for each in plugins.loadable(GROUP) if each.name == name
+    ]
+    own = [module if built_in else module.partition(".")[0] for module, built_in in modules]
     return (*own, "") if alone else tuple(own)
 
 
@@ -174,7 +176,7 @@ async def load_service(
     candidate = next((candidate for candidate in plugins.loadable(GROUP) if candidate.name == name), None)
     root = find_plugin_root(candidate.value.partition(":")[0]) if candidate else None
     executor = Executor(name, root or find_plugin_root(name))
-    if candidate and candidate.shipped:  # The manual promises a plugin a new thread for each call by default.
+    if candidate and candidate.is_built_in:  # The manual promises a plugin a new thread for each call by default.
         executor.threads.linger_seconds = LINGER_SECONDS
     stack.callback(executor.close)
     dependencies = Dependencies(bus)

@@ -182,7 +182,7 @@ def _controller_options() -> Iterator[tuple[str, str]]:
     plugins = PluginManager()
     options_of = known_options(plugins)
     for candidate in plugins.candidates("covey.controllers"):
-        model = options_of(candidate.name) if candidate.shipped else None
+        model = options_of(candidate.name) if candidate.is_built_in else None
         if model is not None:
             yield from _fields(model.model_json_schema(), f"controllers.{candidate.name}.options.")
 

@@ -1,5 +1,6 @@
 """Tells other nodes which version this node runs, and what its components declare."""
 
+import asyncio
 import logging
 
 from covey import __version__
@@ -10,6 +11,7 @@ from covey.components.client.features import advertise_features
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.settings import WATCH_BACKOFF_SECONDS
 from covey.components.interfaces.cluster_file import Contributions
+from covey.controllers.packages.platform import Platform, read_platform
 from covey.errors import CoveyError
 
 from .host import ComponentHost
@@ -44,6 +46,11 @@ class FeatureHandlers:
         """Return the features, finding codes and public settings of each component."""
         await self._host.loaded(LOAD_WAIT_SECONDS)
         return self._host.contributions()
+
+    @verb(Role.OPERATOR, read_only=True)
+    async def platform(self) -> Platform:
+        """Return what this node provides to the packages that the cluster ships."""
+        return await asyncio.to_thread(read_platform)
 
     async def advertise(self) -> None:
         """Store the features at each join, and when a plugin changes them, until cancelled."""

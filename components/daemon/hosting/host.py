@@ -15,7 +15,7 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins import dependencies
 from covey.components.dcm.plugins.declaration import Declaration, Inspection, contributions_of
 from covey.components.dcm.plugins.inspector import ThreadInspector, inspect_in_new_process
-from covey.components.dcm.plugins.loading import InspectionRequest, shipped_components
+from covey.components.dcm.plugins.loading import InspectionRequest, built_in_components
 from covey.components.dcm.plugins.status import PluginList, PluginReport
 from covey.components.interfaces.cluster_file import Contributions
 from covey.errors import CoveyError, NotFound
@@ -93,11 +93,11 @@ class ComponentHost:
 
     async def inspect(self, candidate: Candidate, settings: dict[str, Any] | None) -> Inspection:
         """Load a plugin and validate it with these settings, without starting it."""
-        wrappers = () if candidate.shipped else self._plugins.declaration_wrappers()
+        wrappers = () if candidate.is_built_in else self._plugins.declaration_wrappers()
         request = InspectionRequest(candidate.name, settings, self._settings.sections["folder"], wrappers)
         try:
             # covey's own plugins are trusted, and an inline node runs every plugin in this process anyway.
-            if candidate.shipped or self._settings.config.isolation == "inline":
+            if candidate.is_built_in or self._settings.config.isolation == "inline":
                 return await self._thread_inspector(request)
             async with self._inspectors:
                 return await inspect_in_new_process(request)
@@ -120,7 +120,7 @@ class ComponentHost:
 
     def contributions(self) -> list[Contributions]:
         """Return the contributions of covey's own components, even if blocked, and of the plugins that have loaded."""
-        by_name = {component.name: contributions_of(component) for component in shipped_components()}
+        by_name = {component.name: contributions_of(component) for component in built_in_components()}
         for hosted in self.machine.plugins.values():
             if declaration := hosted.inspection.declaration:
                 by_name.setdefault(declaration.name, contributions_of(declaration))

@@ -161,7 +161,7 @@ class PluginHandlers:
 
     def _stale_code_warnings(self, name: str) -> list[str]:
         """Return why a restart cannot have loaded the plugin's new code, if that is so."""
-        if self._plugins.is_shipped(name):
+        if self._plugins.is_built_in(name):
             return [f"{name} is part of covey; restart the node to load a new version"]
         return [INLINE_CODE_WARNING] if self._settings.config.isolation == "inline" else []
 

@@ -237,8 +237,8 @@ def is_plugin(name: str) -> bool:
 
 def is_third_party(name: str, plugins: PluginManager) -> bool:
     """Return whether a process runs a controller or a component that does not come with covey."""
-    shipped = (plugin.name for plugin in plugins.loadable("covey.components") if plugin.shipped)
-    return is_plugin(name) and name not in shipped
+    built_in = (plugin.name for plugin in plugins.loadable("covey.components") if plugin.is_built_in)
+    return is_plugin(name) and name not in built_in
 
 
 async def run_connected(bus_endpoint: str, plugins: PluginManager, name: str, *, own_loop: bool = False) -> None:

@@ -21,11 +21,11 @@ def is_needed(name: str, plugins: PluginManager, has_middleware: bool) -> bool:
     """Return whether code of the plugin behind a process name, or of its middleware, may already be imported."""
     if not child.is_plugin(name):
         return False
-    with_hooks = {plugin.package for plugin in plugins.candidates("covey") if not plugin.shipped}
+    with_hooks = {plugin.package for plugin in plugins.candidates("covey") if not plugin.is_built_in}
     group = "covey.controllers" if name.startswith("controller:") else "covey.components"
     for plugin in plugins.loadable(group):
         if plugin.name == name.removeprefix("controller:"):
-            if plugin.shipped:
+            if plugin.is_built_in:
                 return False
             if has_middleware and with_hooks:
                 return True

@@ -10,7 +10,7 @@ from covey.plugins.hookspecs import Component
 COMPONENTS_GROUP = "covey.components"
 
 YIELDING_SECTIONS = {"section.fencing": "failover"}
-"""By function, the shipped component that gives up its section if a plugin, which may be older, offers the same."""
+"""By function, the built-in component that gives up its section if a plugin, which may be older, offers the same."""
 
 
 class Declaration(msgspec.Struct, frozen=True):

@@ -23,7 +23,7 @@ from covey.errors import PluginError
 from covey.plugins.manager import PluginManager
 
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
-from .loading import InspectionRequest, inspect_plugin, shipped_components
+from .loading import InspectionRequest, built_in_components, inspect_plugin
 
 _TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIMEOUT_SECONDS:g} s")
 
@@ -38,10 +38,10 @@ async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
 
 async def inspect_installed() -> list[Contributions]:
     """Return what the installed components contribute, starting with covey's own. One that fails to load is omitted."""
-    plugins = [candidate.name for candidate in PluginManager().loadable(COMPONENTS_GROUP) if not candidate.shipped]
+    plugins = [candidate.name for candidate in PluginManager().loadable(COMPONENTS_GROUP) if not candidate.is_built_in]
     inspections = await asyncio.gather(*(inspect_in_new_process(InspectionRequest(plugin)) for plugin in plugins))
     declarations = [inspection.declaration for inspection in inspections if inspection.declaration]
-    return [*map(contributions_of, shipped_components()), *map(contributions_of, declarations)]
+    return [*map(contributions_of, built_in_components()), *map(contributions_of, declarations)]
 
 
 async def call_in_new_process[Request, T](function: Callable[[Request], T], request: Request) -> T:

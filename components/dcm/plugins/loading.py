@@ -64,7 +64,7 @@ def _describe_model_error(step: str, error: BaseException, declaration: Declarat
 
 
 @cache
-def shipped_components() -> tuple[Component, ...]:
+def built_in_components() -> tuple[Component, ...]:
     """Return the declarations of covey's own components. No other plugin is imported."""
     plugins = PluginManager(safe=True)
     plugins.load(COMPONENTS_GROUP)
@@ -94,8 +94,8 @@ def read_declaration(plugin: str, wrappers: Collection[str] = ()) -> Inspection:
     except (TypeError, ValueError, msgspec.ValidationError) as error:
         return Inspection(problem=f"declaration: {error}")
     # The DCM inspects covey's own components in its own process, which should not grow by their models.
-    is_shipped = any(each.shipped and each.name == plugin for each in plugins.loadable(COMPONENTS_GROUP))
-    return Inspection(_with_public_settings(declaration) if declaration and not is_shipped else declaration)
+    is_built_in = any(each.is_built_in and each.name == plugin for each in plugins.loadable(COMPONENTS_GROUP))
+    return Inspection(_with_public_settings(declaration) if declaration and not is_built_in else declaration)
 
 
 def _validate_declaration(component: Component) -> Declaration:

@@ -56,7 +56,7 @@ class PluginList:
         self.expected: Sequence[tuple[str, str]] = ()
         """The group and the name of each plugin that the node file has settings for."""
         self._imported: dict[tuple[str, str], str] = {}  # Versions, by group and name.
-        self._shipped = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.shipped}
+        self._built_in = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.is_built_in}
         self.configure(settings, components)
 
     def installed(self) -> list[Candidate]:
@@ -66,7 +66,7 @@ class PluginList:
     def remember_imported(self) -> None:
         """Note the versions of the plugins that this process has imported, which it keeps until it ends."""
         for plugin in self.installed():
-            if plugin.value.partition(":")[0] in sys.modules and not (plugin.shipped or plugin.shadowed):
+            if plugin.value.partition(":")[0] in sys.modules and not (plugin.is_built_in or plugin.shadowed):
                 self._imported.setdefault((plugin.group, plugin.name), plugin.version)
 
     def version_in_use(self, plugin: Candidate | PluginStatus) -> str:
@@ -75,9 +75,9 @@ class PluginList:
 
     def update(self, installed: Iterable[Candidate]) -> None:
         """Replace the third-party plugins."""
-        builtin = [plugin for plugin in self.installed() if plugin.shipped]
+        builtin = [plugin for plugin in self.installed() if plugin.is_built_in]
         taken = {(plugin.group, plugin.name) for plugin in builtin}
-        others = [plugin for plugin in installed if not plugin.shipped]
+        others = [plugin for plugin in installed if not plugin.is_built_in]
         for index, plugin in enumerate(others):
             if (plugin.group, plugin.name) in taken and not plugin.shadowed:
                 others[index] = dataclasses.replace(plugin, shadowed="the built-in one is used until the node restarts")
@@ -88,7 +88,7 @@ class PluginList:
         """Apply the `controllers` and `components` sections of the node file."""
         self._disabled_components = {name for name, options in components.items() if options.get("enabled") is False}
         self._disabled = {name for name, options in settings.items() if options.get("enabled") is False}
-        builtin = [plugin for plugin in self._manager.candidates(CONTROLLERS) if plugin.shipped]
+        builtin = [plugin for plugin in self._manager.candidates(CONTROLLERS) if plugin.is_built_in]
         self._idle = {plugin.name for plugin in builtin if not has_work(plugin, settings)}
 
     def may_run(self, name: str) -> bool:
@@ -115,7 +115,7 @@ class PluginList:
 
     def process_of(self, name: str) -> str:
         """Return the name of the process that runs a controller."""
-        return BUILTIN_PROCESS if name in self._shipped else f"controller:{name}"
+        return BUILTIN_PROCESS if name in self._built_in else f"controller:{name}"
 
     def controller_names(self) -> list[str]:
         """Return the names of the controllers that are installed."""
@@ -136,9 +136,9 @@ class PluginList:
             return _blocked_reason(self.blocked[name])
         return DISABLED_REASON if name in self._disabled_components else ""
 
-    def is_shipped(self, name: str) -> bool:
+    def is_built_in(self, name: str) -> bool:
         """Return whether a plugin is part of covey."""
-        return any(plugin.shipped and plugin.name == name and plugin.group != HOOKS for plugin in self.installed())
+        return any(plugin.is_built_in and plugin.name == name and plugin.group != HOOKS for plugin in self.installed())
 
     def require_manageable(self, name: str, action: str) -> None:
         """Raise NotFound or Refused unless this is a controller or a plugin component. `action` is for the message."""

@@ -131,7 +131,7 @@ class ControllerPlanner(SectionPlanner):
     ) -> dict[str, dict[str, NodeTrial]]:
         """Return the trials by controller and node. A third-party controller is tried only here: it costs a process."""
         trials: dict[str, dict[str, NodeTrial]] = {name: {} for name in entries}
-        builtin = {name: entry for name, entry in entries.items() if self._plugins.is_shipped(name)}
+        builtin = {name: entry for name, entry in entries.items() if self._plugins.is_built_in(name)}
 
         async def try_builtin(node: int) -> dict[str, NodeTrial]:
             peer = call_trials(self._bus, node=node, timeout=INSPECT_TIMEOUT_SECONDS + 5.0)

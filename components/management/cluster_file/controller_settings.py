@@ -190,7 +190,7 @@ class ControllerSettingsHandlers:
         source = (file.text, file.name) if file and entry else ("", "")
         request = TrialRequest(name, settings.get("options", {}), self._settings.sections["folder"], node, *source)
         # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
-        in_process = self._plugins.is_shipped(name) or self._settings.config.isolation == "inline"
+        in_process = self._plugins.is_built_in(name) or self._settings.config.isolation == "inline"
         try:
             trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
         except (CoveyError, OSError) as error:

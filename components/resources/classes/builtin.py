@@ -37,7 +37,7 @@ def _enabled_builtin_controllers(settings: Mapping[str, Any]) -> list[Candidate]
         candidate
         for candidate in find_plugins()
         if candidate.group == GROUP
-        and candidate.shipped
+        and candidate.is_built_in
         and not (candidate.problem or candidate.shadowed)
         and (options.get(candidate.name) or {}).get("enabled", True)
         and has_work(candidate, options)

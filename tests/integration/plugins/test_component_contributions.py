@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from covey.cli.diagnostics import explain
 from covey.components.daemon.process.test_harness import HostedCluster
-from covey.components.dcm.plugins.loading import read_declaration, shipped_components
+from covey.components.dcm.plugins.loading import built_in_components, read_declaration
 from covey.components.interfaces.cluster_file import Contributions
 from covey.components.management.diagnostics.support.redactor import Redactor
 from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
@@ -136,7 +136,7 @@ def test_an_invalid_declaration_is_refused(tmp_path: Path, declare: str, problem
 
 def test_each_finding_of_a_shipped_plugin_is_declared() -> None:
     modules = {plugin.name: plugin.value for plugin in find_plugins() if plugin.group == "covey.components"}
-    for component in shipped_components():
+    for component in built_in_components():
         if component.findings:
             package = Path(sys.modules[modules[component.name]].__file__).parent
             text = "".join(path.read_text() for path in package.rglob("*.py") if path.name != "__init__.py")

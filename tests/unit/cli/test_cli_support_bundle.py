@@ -12,7 +12,7 @@ import pytest
 from covey.cli.support import archive
 from covey.components.dcm.join_token import Token
 from covey.components.dcm.plugins.declaration import contributions_of
-from covey.components.dcm.plugins.loading import shipped_components
+from covey.components.dcm.plugins.loading import built_in_components
 from covey.components.management.diagnostics.support.redactor import Redactor
 from covey.components.management.diagnostics.support.settings import cluster_file_paths, redact_settings
 from covey.testing import Answer, run_covey
@@ -178,7 +178,7 @@ def test_parts_of_a_withheld_value_are_found_and_covey_s_own_words_are_kept() ->
 )
 def test_a_cluster_setting_that_is_not_listed_shows_only_its_name(settings: dict[str, Any]) -> None:
     expected = json.loads(json.dumps(settings).replace("SECRET", "<redacted>"))
-    shown = cluster_file_paths(map(contributions_of, shipped_components()))
+    shown = cluster_file_paths(map(contributions_of, built_in_components()))
     assert redact_settings(settings, shown, Redactor()) == expected
 
 

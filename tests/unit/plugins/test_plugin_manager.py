@@ -363,7 +363,7 @@ def test_expected_builtin_plugins_are_installed(install: Install) -> None:
     manager.load(COMPONENTS)
     declared = manager.call("covey_component")
     assert all(isinstance(found, Component) and found.name == name for name, found in declared)
-    assert {candidate.name for candidate in manager.candidates("covey.controllers") if candidate.shipped} == {
+    assert {candidate.name for candidate in manager.candidates("covey.controllers") if candidate.is_built_in} == {
         "adapter",
         "exec",
         "file",

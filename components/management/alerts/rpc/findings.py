@@ -71,7 +71,7 @@ def file_plugin_findings(classes: Iterable[ClassSummary], names: NodeNames) -> l
     reasons += [
         (cls, [], "on this node", f"{plugin.package} has a controller named {plugin.name}")
         for plugin in find_plugins()
-        if (cls := YIELDING.get((plugin.group, plugin.name))) and not plugin.shipped
+        if (cls := YIELDING.get((plugin.group, plugin.name))) and not plugin.is_built_in
     ]
     hint = "the plugin keeps the name; rename it to use covey's own"
     return [

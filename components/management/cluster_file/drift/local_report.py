@@ -75,8 +75,8 @@ class LocalReporter:
         )
 
     def _third_party(self) -> list[Candidate]:
-        """A shipped plugin is covered by covey's own version, and a shadowed one is never loaded."""
-        return [each for each in self._plugins.installed() if not (each.shipped or each.shadowed)]
+        """A built-in plugin is covered by covey's own version, and a shadowed one is never loaded."""
+        return [each for each in self._plugins.installed() if not (each.is_built_in or each.shadowed)]
 
     async def check_declared(self, node: int) -> list[Difference]:
         """Return the declared resources of any node that differed at its last discovery."""

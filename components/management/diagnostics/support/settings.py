@@ -7,7 +7,7 @@ field is marked as a public `Setting`, or a plugin component lists it in its `pu
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from covey.components.dcm.plugins.loading import public_section_paths, shipped_components
+from covey.components.dcm.plugins.loading import built_in_components, public_section_paths
 from covey.components.interfaces.cluster_file import Contributions
 from covey.config.fields.setting_marks import public_paths
 from covey.config.node import ControllerSettings, NodeConfig
@@ -48,7 +48,7 @@ def cluster_file_paths(components: Iterable[Contributions]) -> tuple[Path, ...]:
         "applications": ApplicationEntry,
     }.items():
         paths += public_paths(entry, f"{section}.*")
-    paths += [path for component in shipped_components() for path in public_section_paths(component)]
+    paths += [path for component in built_in_components() for path in public_section_paths(component)]
     return _paths([*paths, *(path for each in components for path in each.public_settings)])
 
 

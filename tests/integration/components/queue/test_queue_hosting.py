@@ -15,7 +15,7 @@ from covey.cli.core.session import connect_to_node
 from covey.components.client.queue_start import are_queues_unused, start_queues
 from covey.components.daemon.hosting import demand
 from covey.components.daemon.process.test_harness import HostedCluster, HostedNode
-from covey.components.dcm.plugins.loading import shipped_components
+from covey.components.dcm.plugins.loading import built_in_components
 from covey.components.interfaces.queue import SERVICE, Outcome, call_queue
 from covey.errors import Denied, QueuesDown, Refused
 from covey.plugins import discovery
@@ -289,9 +289,9 @@ def test_doctor_reports_a_dispatcher_that_cannot_start(node: HostedNode, monkeyp
 def _no_entry_point(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     others = tuple(plugin for plugin in discovery.find_plugins() if plugin.name != SERVICE)
     monkeypatch.setattr(discovery, "_cached_candidates", Mock(return_value=others))
-    shipped_components.cache_clear()
+    built_in_components.cache_clear()
     yield
-    shipped_components.cache_clear()
+    built_in_components.cache_clear()
 
 
 @pytest.mark.usefixtures("_no_entry_point")
