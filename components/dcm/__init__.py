@@ -1,7 +1,7 @@
 """The Distributed Configuration Manager (DCM): cluster membership of a node and supervision of its components."""
 
 from covey.bus.previous_release import EXPECTED_FEATURES
-from covey.config.capabilities import PEER_FEATURES
+from covey.config.capabilities import PACKAGES, PEER_FEATURES
 from covey.plugins.hookspecs import Component, hookimpl
 
 
@@ -14,5 +14,5 @@ def covey_component() -> Component:
         main="covey.components.daemon.dcm_service:main",
         offers={"dcm.local": (), "dcm.join": ("registry.reads",)},
         data=("registry",),
-        features=(*EXPECTED_FEATURES, *PEER_FEATURES),
+        features=(*EXPECTED_FEATURES, *PEER_FEATURES, PACKAGES),
     )
