@@ -5,8 +5,8 @@ import re
 
 MAX_CONTENT_BYTES = 256 * 1024
 
-MAX_STAGED_BYTES = 64 * 1024 * 1024
-"""The contents that one apply can add."""
+MAX_STAGED_BYTES = 320 * 1024 * 1024
+"""The contents that one apply can add: all the packages that a cluster can have, and 64 MiB of files."""
 
 REFERENCE_PREFIX = "sha256:"
 

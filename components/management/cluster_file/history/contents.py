@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -17,13 +19,19 @@ from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, decode_changes
-from covey.components.management.declared.store.content_store import COLLECTED_KEY, DATA_PREFIX, SIZES_PREFIX
+from covey.components.management.declared.store.content_store import (
+    COLLECTED_KEY,
+    DATA_PREFIX,
+    SIZES_PREFIX,
+    read_content,
+)
 from covey.components.sections.service import read_stored, revision_of
 from covey.components.sections.versions import HEAD_KEY
 from covey.config.secrets.known_secrets import REDACTED
 from covey.config.secrets.secret_text import hide_private_keys, is_literal_secret
+from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, decode_manifest
 from covey.controllers.schema.content import REFERENCE_PATTERN
-from covey.errors import CoveyError
+from covey.errors import CoveyError, Failed, KeyNotFound
 
 from .recorder import SettingsHistory
 
@@ -94,7 +102,7 @@ class ContentCollector:
         guards = {key: await revision_of(self._bus, key) for key in (GUARD_KEY, HEAD_KEY)}
         referring = {entry.key: entry.value for entry in await read_prefix(self._bus, REFERRING_PREFIXES)}
         referring[CHANGES_KEY] = decode_changes(referring.get(CHANGES_KEY))
-        unused = stored.keys() - _find_references(referring)
+        unused = stored.keys() - await self._find_used(referring)
         if unused and self._history_identity != (cluster_id, guards[HEAD_KEY]):
             self._in_history = await self._search_history()
             self._history_identity = (cluster_id, guards[HEAD_KEY])
@@ -115,7 +123,16 @@ class ContentCollector:
     async def _search_history(self) -> set[str]:
         references: set[str] = set()
         for summary in await self._history.summaries():
-            references |= _find_references(await self._history.content(summary.version))
+            references |= await self._find_used(await self._history.content(summary.version))
+        return references
+
+    async def _find_used(self, data: object) -> set[str]:
+        """Return the references in some data, and the chunks of the packages among them."""
+        references = _find_references(data)
+        pattern = f'"{PACKAGE_ATTRIBUTE}":"({REFERENCE_PATTERN.pattern})"'
+        for package in set(re.findall(pattern, msgspec.json.encode(data).decode())):
+            with suppress(Failed, KeyNotFound):
+                references.update(decode_manifest(await read_content(self._bus, package)).chunks)
         return references
 
 

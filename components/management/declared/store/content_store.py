@@ -26,6 +26,7 @@ from covey.components.records.declarations import TOO_LARGE, Place, list_places
 from covey.components.records.registry_keys import CONTENT_PREFIX
 from covey.components.sections.plan import ClusterFile, Plan
 from covey.components.sections.service import read_stored, revision_of
+from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES, Manifest, decode_manifest
 from covey.controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
@@ -130,8 +131,27 @@ class ContentStore:
                 message = f"{place.attribute}: the cluster does not have the content {place.value}"
                 hint = "write its text or {source: PATH}, as `covey cluster dump --files` does, or else try again"
                 resolved.problems.append(place.problem(message, hint))
+
+        for place in resolved.places:
+            is_package = place.cls in PACKAGE_CLASSES and place.attribute == PACKAGE_ATTRIBUTE
+            if not is_package or (place.value not in sizes and place.value not in self.staged):
+                continue
+            try:
+                manifest = await self.read_manifest(place.value)
+            except Failed as error:
+                resolved.problems.append(place.problem(f"{place.attribute}: {error.message}", error.hint))
+                continue
+            chunks = set(manifest.chunks) - sizes.keys()
+            plan.contents = sorted({*plan.contents, *chunks})
+            if not chunks <= self.staged.keys():
+                message = f"{place.attribute}: the cluster does not have the wheels of {manifest.name}"
+                resolved.problems.append(place.problem(message, "try again"))
         resolved.problems += warn_about_secrets(resolved, file.sources)
         return resolved, plan
+
+    async def read_manifest(self, reference: str) -> Manifest:
+        """Return the manifest of a staged or stored package. Raises as `read`, or Failed for another content."""
+        return decode_manifest(await self.read(reference))
 
     async def commit(self, references: Sequence[str]) -> None:
         """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
