@@ -32,7 +32,11 @@ CORE = ("dcm", "registry", "liveness", "groups", "resources")
 RESERVED = (*CORE, "broker", "bus", "controller", "controllers")
 RESERVED_PREFIXES = ("controller.", "client-", "join-")
 """Names that a plugin component cannot have."""
-YIELDING = {("covey.controllers", "file"): "File", ("covey.controllers", "postgresql"): "PostgresqlInstance"}
+YIELDING = {
+    ("covey.controllers", "file"): "File",
+    ("covey.controllers", "plugin"): "Plugin",
+    ("covey.controllers", "postgresql"): "PostgresqlInstance",
+}
 """Built-in plugins, with their classes, that are left out if another has the name: plugins could use it first."""
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
