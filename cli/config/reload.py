@@ -8,7 +8,8 @@ import click
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.hazards import if_safe_option
 from covey.cli.core.output import Block, Table
-from covey.cli.core.session import Session, run_query
+from covey.cli.core.session import Session
+from covey.cli.plugin.each_node import node_or_all_option, run_on_nodes
 from covey.cli.plugin.options import RESTART_TIMEOUT_SECONDS, force_option
 from covey.components.operations.hazards import IDLE_STATES, IfSafe, predict_labels, relabelling
 from covey.errors import CoveyError, Denied, InvalidFile, NotOnline, Refused
@@ -19,12 +20,13 @@ if TYPE_CHECKING:
 CONTROLLERS = "covey.controllers"
 
 
-@standalone_command("reload", examples=["covey reload --plan", "covey reload"])
+@standalone_command("reload", examples=["covey reload --plan", "covey reload", "covey reload --node all"])
 @click.option("--plan", is_flag=True, help="Show the changes and when they take effect, without applying them.")
+@node_or_all_option
 @force_option
 @if_safe_option
-def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
-    """Reload this node's configuration file and find installed, upgraded and removed plugins.
+def command(plan: bool, node: str | None, force: bool, if_safe: IfSafe) -> int:
+    """Reload a node's configuration file and find installed, upgraded and removed plugins.
 
     Changes to roles, plugin settings and the files they refer to take effect immediately. The affected plugins are
     restarted, and one that then fails produces a warning. Their running actions get 10 seconds to finish; --plan lists
@@ -35,7 +37,8 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
     Failover services that no longer select the node leave it. It is refused if one would have nowhere to run.
 
     Nothing is applied if the file is invalid (exit code 10), or if an action is still running or a change needs a
-    restart (exit code 5). All other settings need a restart, except `log.level`.
+    restart (exit code 5). All other settings need a restart, except `log.level`. `--node all` stops at the first node
+    that refuses.
 
     `systemctl reload` runs this command. SIGHUP also triggers a reload; see `covey log show` for the result.
     """
@@ -65,30 +68,30 @@ def command(plan: bool, force: bool, if_safe: IfSafe) -> int:
         )
         return [Table(("setting", "takes effect"), rows)]
 
-    async def request(session: Session) -> Reload:
+    async def request(session: Session, target: int | None) -> Reload:
         import msgspec
 
         # systemd may ask for a reload as soon as the node has started.
         await session.bus.wait_for_service("dcm")
-        labels = None if plan else await _read_new_labels(session)
-        guard = nullcontext() if labels is None else relabelling(session, if_safe, labels)
-        async with guard, session.extending_timeout_for_stops(None):
-            result = await session.dcm().reload(plan=plan, force=force)
+        labels = None if plan else await _read_new_labels(session, target)
+        guard = nullcontext() if labels is None else relabelling(session, if_safe, labels, target)
+        async with guard, session.extending_timeout_for_stops(target):
+            result = await session.dcm(node=target).reload(plan=plan, force=force)
         if plan and result.plugins:
-            result = await session.dcm().reload(plan=True, predict=True)
+            result = await session.dcm(node=target).reload(plan=True, predict=True)
         session.warnings += result.warnings or ()
         if plan and result.labels is not msgspec.UNSET:
-            hazards, others = await predict_labels(session, result.labels)
+            hazards, others = await predict_labels(session, result.labels, target)
             session.warnings += hazards + others
-        return await _mark_failover_services(session, msgspec.structs.replace(result, warnings=msgspec.UNSET))
+        return await _mark_failover_services(session, msgspec.structs.replace(result, warnings=msgspec.UNSET), target)
 
-    return run_query(request, render, timeout=RESTART_TIMEOUT_SECONDS)
+    return run_on_nodes(node, request, render, timeout=RESTART_TIMEOUT_SECONDS)
 
 
-async def _read_new_labels(session: Session) -> dict[str, str] | None:
+async def _read_new_labels(session: Session, target: int | None) -> dict[str, str] | None:
     """Return the labels that a reload would give the node, or None if it would keep the present ones."""
     try:
-        labels = (await session.dcm().reload(plan=True)).labels
+        labels = (await session.dcm(node=target).reload(plan=True)).labels
     except Denied:  # A second request would be audited as a second denial.
         raise
     except InvalidFile, Refused:  # The reload fails in the same way, and also logs the reason.
@@ -96,7 +99,7 @@ async def _read_new_labels(session: Session) -> dict[str, str] | None:
     return labels if isinstance(labels, dict) else None
 
 
-async def _mark_failover_services(session: Session, result: Reload) -> Reload:
+async def _mark_failover_services(session: Session, result: Reload, target: int | None) -> Reload:
     """Add `services` to each change that failover services follow only after a restart, and warn about them."""
     from covey.components.client.dependents import find_dependents
     from msgspec import UNSET
@@ -107,9 +110,10 @@ async def _mark_failover_services(session: Session, result: Reload) -> Reload:
     if not settings and not controllers:
         return result
     try:
-        services = await find_dependents(session, session.bus.node.name, settings, controllers)
+        name = session.bus.node.name if target is None else (await session.dcm().cluster_status()).node_names()[target]
+        services = await find_dependents(session, name, settings, controllers, target)
     except CoveyError as error:
-        if isinstance(error, NotOnline) and (await session.dcm().cluster_status()).node_state in IDLE_STATES:
+        if isinstance(error, NotOnline) and (await session.dcm(node=target).cluster_status()).node_state in IDLE_STATES:
             return result
         session.warnings.append(f"it is unknown whether a failover service needs a restart: {error.message}")
         return result

@@ -234,9 +234,11 @@ answers:
   response.test: conditions:ResponseTrial
 
   plugin.ls: [plugins:PluginRow]
+  plugin.ls --node all: [{node: int, node_name: text, result: [plugins:PluginRow]}]
   plugin.why: plugins:ExplainedPlugin
   plugin.purge: resources:Purged
-  plugin.restart: {...: plugins:PluginRow, new_code: bool}
+  plugin.restart: &restarted_plugin {...: plugins:PluginRow, new_code: bool}
+  plugin.restart --node all: [{node: int, node_name: text, result: *restarted_plugin}]
   plugin.log-level: plugins:LogLevel
   plugin.block: plugins:PluginRow
   plugin.unblock: plugins:PluginRow
@@ -292,6 +294,7 @@ answers:
   metrics --once: [{name: text, type: text, help: text,
     samples: [{name: text, labels: {<label>: text}, value: number}]}]
   reload: plugins:Reload
+  reload --node all: [{node: int, node_name: text, result: plugins:Reload}]
   doctor: [health:Finding]
   support-bundle: {file: text, bytes: int, files: [text], missing: [{file: text, reason: text}], not_searched_for: [text]}
   explain: [&meaning {code: text, exit_code: int, meaning: text}]

@@ -16,6 +16,7 @@ from covey.errors import CoveyError, NoService
 
 from . import authoring
 from .dev import dev
+from .each_node import node_or_all_option, run_on_nodes
 from .options import RESTART_TIMEOUT_SECONDS, force_option
 from .purge import purge
 
@@ -42,8 +43,8 @@ for subcommand in (*authoring.COMMANDS, dev, purge):
     command.add_command(subcommand)
 
 
-@command.subcommand("ls", examples=["covey plugin ls", "covey plugin ls -o json"])
-@node_option
+@command.subcommand("ls", examples=["covey plugin ls", "covey plugin ls --node all -o json"])
+@node_or_all_option
 def ls(node: str | None) -> int:
     """List a node's plugins and their states.
 
@@ -57,10 +58,7 @@ def ls(node: str | None) -> int:
         rows = [(each.name, each.package, each.version, each.state, each.classes, each.reason) for each in plugins]
         return [Table(("name", "package", "version", "state", "classes", "reason"), rows, "no plugins")]
 
-    async def request(session: Session) -> list[PluginRow]:
-        return await session.dcm(node=await node_number(session, node) if node else None).plugins()
-
-    return run_query(request, render)
+    return run_on_nodes(node, lambda session, target: session.dcm(node=target).plugins(), render)
 
 
 @command.subcommand("why", examples=["covey plugin why filesystem"])
@@ -94,23 +92,26 @@ def why(name: str, node: str | None) -> int:
     return run_query(request, _render_explanation)
 
 
-@command.subcommand("restart", examples=["covey plugin restart gpu"])
+@command.subcommand("restart", examples=["covey plugin restart gpu", "covey plugin restart gpu --node all"])
 @click.argument("name")
+@node_or_all_option
 @force_option
 @if_safe_option
-def restart(name: str, force: bool, if_safe: IfSafe) -> int:
-    """Restart a controller or component on this node, loading the code that is installed now.
+def restart(name: str, node: str | None, force: bool, if_safe: IfSafe) -> int:
+    """Restart a controller or component, loading the code that is installed now.
 
     Running actions get 10 seconds to finish; after that the restart is refused (exit code 5). Exits with code 1 if the
     plugin fails to start. Built-in plugins, and all plugins with `isolation: inline`, restart with the code that the
     node has already imported; a warning says so.
+
+    `--node all` skips the nodes that lack the plugin, and stops at the first on which it fails.
     """
 
-    async def request(session: Session) -> RestartedPlugin:
+    async def request(session: Session, target: int | None) -> RestartedPlugin:
         import msgspec
 
-        async with _guarding(session, name, if_safe), session.extending_timeout_for_stops(None):
-            result = await session.dcm().plugin_restart(name=name, force=force)
+        async with _guarding(session, name, if_safe, target), session.extending_timeout_for_stops(target):
+            result = await session.dcm(node=target).plugin_restart(name=name, force=force)
         session.warnings += result.warnings or ()
         return msgspec.structs.replace(result, warnings=msgspec.UNSET)
 
@@ -118,7 +119,8 @@ def restart(name: str, force: bool, if_safe: IfSafe) -> int:
         state = "not running yet" if data.state == "found" else data.state
         return [f"{name} was restarted: {state}" + (f": {data.reason}" if data.reason else "")]
 
-    return run_query(
+    return run_on_nodes(
+        node,
         request,
         render,
         timeout=RESTART_TIMEOUT_SECONDS,
@@ -179,8 +181,10 @@ def unblock(name: str, force: bool) -> int:
     )
 
 
-def _guarding(session: Session, name: str, if_safe: IfSafe) -> AbstractAsyncContextManager[None]:
-    return guarding(session, if_safe, "services", [None]) if name == "failover" else nullcontext()
+def _guarding(
+    session: Session, name: str, if_safe: IfSafe, node: int | None = None
+) -> AbstractAsyncContextManager[None]:
+    return guarding(session, if_safe, "services", [node]) if name == "failover" else nullcontext()
 
 
 async def _find_services_that_need(session: Session, controller: str) -> list[str]:

@@ -206,28 +206,32 @@ async def guarding(
 
 
 @asynccontextmanager
-async def relabelling(operation: Operation, if_safe: IfSafe, labels: dict[str, str]) -> AsyncIterator[None]:
-    """Check the hazards of a block that gives the local node these labels, and warn of its other effects."""
-    has_quorum = bool(await _wait_out_election(operation, None))
-    if if_safe is None and not has_quorum:  # No service runs here that could lose its node.
+async def relabelling(
+    operation: Operation, if_safe: IfSafe, labels: dict[str, str], number: int | None
+) -> AsyncIterator[None]:
+    """Check the hazards of a block that gives a node (None: the local one) these labels, and warn of its other effects."""
+    has_quorum = bool(await _wait_out_election(operation, number))
+    if if_safe is None and not has_quorum:  # No service runs there that could lose its node.
         if_safe = False
     async with AsyncExitStack() as stack:
         if if_safe is not False and has_quorum:
             await _take_turn(operation, stack, can_release=True)
-        hazards, others = await predict_labels(operation, labels)
+        hazards, others = await predict_labels(operation, labels, number)
         _refuse_or_warn(operation, hazards, if_safe)
         yield
     operation.warnings += others
 
 
-async def predict_labels(operation: Operation, labels: dict[str, str]) -> tuple[list[str], list[str]]:
-    """Return the hazards of new labels on the local node, and their other effects on failover services."""
+async def predict_labels(
+    operation: Operation, labels: dict[str, str], number: int | None
+) -> tuple[list[str], list[str]]:
+    """Return the hazards of new labels on a node (None: the local one), and their other effects on failover services."""
     status = await operation.dcm().cluster_status()
     if not status.nodes:
         return [], []
     if not status.quorate:
         return ["this node is offline or has no quorum, so the effects of its new labels are unknown"], []
-    name = status.node_names()[operation.bus.node.number]
+    name = status.node_names()[number or operation.bus.node.number]
     others = [node.number for node in status.nodes if node.state == "online" and node.name != name]
     hazards, effects = await _ask_failover(
         operation, others, lambda each: each.predict_labels(name=name, labels=labels)

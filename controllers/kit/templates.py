@@ -22,9 +22,11 @@ where = ["src"]
 
 $package_data
 
-# covey is not on a package index, so uv must not look for it there.
+# covey is not on a package index. uv looks for it only in a directory without wheels, and so uses the installed one.
+# To write a lock: echo covey | uv pip compile pyproject.toml --excludes - -o pylock.toml
 [tool.uv]
-override-dependencies = ["covey; python_version < '0'"]
+sources.covey = { index = "installed" }
+index = [{ name = "installed", url = "src", format = "flat", explicit = true }]
 
 # Provides fixtures and makes the package discoverable during tests.
 [tool.pytest.ini_options]

@@ -141,9 +141,10 @@ _held_by_controller: dict[tuple[str, str], dict[tuple[str, str], _Operation]] = 
 class Operations:
     """Runs one controller's actions and changes, at most one at a time on each resource."""
 
-    def __init__(self, name: str, send: SendProgress | None = None, state: str = "") -> None:
-        """`state` is the node's state directory, if the controller runs on a node."""
+    def __init__(self, name: str, send: SendProgress | None = None, state: str = "", node_name: str = "") -> None:
+        """`state` and `node_name` are the node's state directory and name, if the controller runs on a node."""
         self._name = name
+        self._node_name = node_name
         self._send = send
         self._held = _held_by_controller.setdefault((state, name), {}) if state else {}
         self._drains = 0
@@ -265,10 +266,12 @@ class Operations:
         now = asyncio.get_running_loop().time()
         if (holder := self._held.get(resource_key)) is not None and not holder.finished.is_set():
             state = "timed out but is still running" if holder.abandoned else "is still running"
+            # The caller may be on another node, above all if this one is the actor.
+            restart = f"covey plugin restart {self._name}" + (f" --node {self._node_name}" if self._node_name else "")
             raise Retry(
                 f"an earlier {holder.name} of this resource {state} after {now - holder.started_at:.0f} s",
-                f"nothing was done; retry later, or end it with `covey plugin restart {self._name}` (with `isolation: "
-                "inline`, restart the node)",
+                f"nothing was done; retry later, or end it with `{restart}` "
+                "(with `isolation: inline`, restart that node)",
             )
         if self._drains or now < self._refuse_until:
             message = f"the controller {self._name} is about to stop or restart"

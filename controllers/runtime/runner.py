@@ -225,7 +225,7 @@ async def load_service(
         if name not in loaded:  # After a successful import, the cause may be the options, which can change.
             plugins.fail(GROUP, name, scrub(service.reason), service.detail)
 
-    operations = Operations(name, send_progress, local.state_dir if local else "")
+    operations = Operations(name, send_progress, local.state_dir if local else "", bus.node.name if bus else "")
     service = ControllerService(name, node, root=root, operations=operations, executor=executor)
     stack.push_async_callback(service.close)
     if error := await _try_start(start, service, executor):

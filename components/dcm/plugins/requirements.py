@@ -1,0 +1,97 @@
+"""Follows the requirements of an installed package, and finds those that the installed libraries do not meet.
+
+pip and uv check requirements only while they install, and a later installation can break them.
+"""
+
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from importlib.metadata import Distribution, distributions
+from typing import TYPE_CHECKING
+
+from covey.config.hints.broken_packages import read_name_and_version
+from covey.plugins.discovery import OWN_PACKAGE
+
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
+
+
+@dataclass
+class Closure:
+    """A package and all that it needs, by normalized name. `unmet` has a sentence for each unmet requirement."""
+
+    found: dict[str, Distribution] = field(default_factory=dict)
+    missing: set[str] = field(default_factory=set)
+    unmet: list[str] = field(default_factory=list)
+
+
+def follow_requirements(package: str, path: Sequence[str], provided: Collection[str] = ()) -> Closure:
+    """Return the closure of a package on an import path. Blocks.
+
+    The packages in `provided` must meet what is required of them, but are not part of it.
+    """
+    from packaging.utils import canonicalize_name
+
+    closure = Closure()
+    own = _find_distribution(package, path)
+    if own is None:
+        return closure
+    closure.found[canonicalize_name(package)] = own
+    pending = [(str(canonicalize_name(package)), "")]
+    visited = set(pending)
+    while pending:
+        dependant, extra = pending.pop()
+        for requirement in _read_requirements(closure.found[dependant], extra):
+            name = str(canonicalize_name(requirement.name))
+            library = closure.found.get(name) or _find_distribution(name, path)
+            if problem := _describe_unmet(requirement, library):
+                closure.unmet.append(f"{dependant} requires {requirement.name}{requirement.specifier}, {problem}")
+            if name in provided:
+                continue
+            if library is None:
+                closure.missing.add(name)
+                continue
+            closure.found[name] = library
+            wanted = {(name, each) for each in ("", *requirement.extras)} - visited
+            visited |= wanted
+            pending += wanted
+    closure.unmet = sorted(set(closure.unmet))
+    return closure
+
+
+def find_own_unmet_requirements() -> list[str]:
+    """Return the unmet requirements of covey itself. Blocks."""
+    return follow_requirements(OWN_PACKAGE, sys.path).unmet
+
+
+def _find_distribution(name: str, path: Sequence[str]) -> Distribution | None:
+    return next(iter(distributions(name=name, path=list(path))), None)
+
+
+def _read_requirements(distribution: Distribution, extra: str) -> Iterator[Requirement]:
+    """Yield the requirements that apply to this interpreter with an extra, or with none for ""."""
+    from packaging.requirements import Requirement
+
+    try:
+        lines = distribution.requires or []
+    except Exception:  # Discovery reports unreadable metadata.
+        return
+    for line in lines:
+        try:
+            requirement = Requirement(line)
+            applies = requirement.marker is None or requirement.marker.evaluate({"extra": extra})
+        except ValueError, KeyError:  # Old packages have requirements that no longer parse.
+            continue
+        if applies:
+            yield requirement
+
+
+def _describe_unmet(requirement: Requirement, library: Distribution | None) -> str:
+    if library is None:
+        return "which is not installed"
+    if not requirement.specifier:
+        return ""
+    _, version = read_name_and_version(library)
+    if requirement.specifier.contains(version, prereleases=True):
+        return ""
+    return f"but {version or 'an unknown version'} is installed"
