@@ -28,9 +28,14 @@ def check(file: str, strict: bool) -> int:
 
     text, name = read_text(file), input_name(file)
     sources = Sources(text, file)
+    has_packages = sources.check_packages()
     result = OfflineCheck(text, name, sources.read({}), sources.contents)
     with redirect_stdout(sys.stderr):  # A plugin may print when it is imported.
         result.run()
+    if has_packages:
+        result.unchecked.setdefault("resources", []).append(
+            "whether the packages build, and the classes that they bring"
+        )
     is_valid = not any(strict or finding.severity == "error" for finding in result.findings)
     unchecked = [{"section": section, "what": what} for section, items in result.unchecked.items() for what in items]
 

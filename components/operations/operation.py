@@ -4,8 +4,8 @@ It makes several calls under one deadline. `--help` loads this module, so it imp
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Unpack
 
 from covey.errors import (
@@ -124,6 +124,20 @@ class Operation(ABC):
         self.end = self._now() + timeout
         self.timeout_message = f"no response within {timeout:g} s"
         if self.timer is not None:
+            self.timer.reschedule(self.end)
+
+    @contextmanager
+    def pausing_timeout(self) -> Iterator[None]:
+        """Leave a block of local work, which makes no calls, out of the default timeout. An explicit one stays."""
+        if self.timer is None or self._has_explicit_timeout:
+            yield
+            return
+        remaining = self.remaining_seconds
+        self.timer.reschedule(None)
+        try:
+            yield
+        finally:
+            self.end = self._now() + remaining
             self.timer.reschedule(self.end)
 
     @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Reads the files that a cluster file names as sources, and sends them to the node."""
+"""Reads the files that a cluster file names as sources, has its packages built, and sends them to the node."""
 
 import re
 import stat
@@ -21,7 +21,7 @@ from covey.components.records.declarations import (
 )
 from covey.controllers.schema.classes import STRUCTURED, ClassDescription
 from covey.controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, content_reference
-from covey.errors import ResourceNotFound, TooLarge
+from covey.errors import Failed, ResourceNotFound, TooLarge
 
 from .operation import Operation
 
@@ -29,13 +29,15 @@ CONTENTS_PER_REQUEST = 16
 
 
 class Sources:
-    """The values `{source: PATH}` of a cluster file. Each file is read once, so an apply sends what its plan showed."""
+    """The sources and packages of a cluster file. Each is read once, so an apply sends what its plan showed."""
 
     def __init__(self, text: str, file: str) -> None:
-        self._places = [place for place in list_places(_read_entries(text)) if place.source is not None]
+        self._entries = _read_entries(text)
+        self._places = [place for place in list_places(self._entries) if _names_origin(place)]
         is_regular = file != "-" and Path(file).is_file() and not file.startswith(("/dev/stdin", "/dev/fd/"))
         self._directory = Path(file).parent if is_regular else None
         self._sources: dict[str, ContentSource] = {}
+        self._packages: dict[str, bytes] = {}
         self.contents: dict[str, bytes] = {}
         """The bytes of the files that were read, by reference."""
 
@@ -43,31 +45,66 @@ class Sources:
         """Read the files, except where `classes` show that the value is a mapping that happens to have this form."""
         for place in self._places:
             is_mapping = attribute_type(classes.get(place.cls), place.attribute) in (*STRUCTURED, "any")
-            if place.source is not None and place.source not in self._sources and not is_mapping:
+            is_file = not is_mapping and not place.has_package(classes.get(place.cls))
+            if place.source is not None and place.source not in self._sources and is_file:
                 self._sources[place.source] = self._read_source(place.source, place)
         return self._sources
+
+    def check_packages(self) -> bool:
+        """Read what the packages would be built from, for a check without a cluster. Return whether there are any."""
+        places = [place for place in self._places if place.may_have_package]
+        if not places:
+            return False
+        from .packages.builder import as_problem, read_origin
+
+        for place in places:
+            try:
+                self._sources[place.package_key] = ContentSource(read_origin(place, self._locate).digest)
+            except Failed as error:
+                self._sources[place.package_key] = as_problem(error)
+        return True
 
     async def send(self, operation: Operation) -> dict[str, Any]:
         """Send the contents that the node lacks, and return the further arguments of `cluster_apply`."""
         if not self._places:
             return {}
         classes = await fetch_classes(operation, self._places)
+        await self._build_packages(operation, classes)
         if not await run_detached(lambda: self.read(classes), "sources"):
             return {}
-        missing = await operation.resources().content_missing(references=list(self.contents))
-        contents = [self.contents[reference] for reference in missing]
+        known = self.contents | self._packages
+        missing = await operation.resources().content_missing(references=list(known))
+        contents = [known[reference] for reference in missing]
         if sum(map(len, contents)) > MAX_STAGED_BYTES:
             raise TooLarge(f"the new sources are larger than {MAX_STAGED_BYTES >> 20} MiB", "apply the file in parts")
         for batch in batched(contents, CONTENTS_PER_REQUEST):
             await operation.resources().content_stage(contents=list(batch))
         return {"sources": self._sources}
 
-    def _read_source(self, written: str, place: Place) -> ContentSource:
+    async def _build_packages(self, operation: Operation, classes: Mapping[str, ClassDescription]) -> None:
+        places = [place for place in self._places if place.has_package(classes.get(place.cls))]
+        places = [place for place in places if place.package_key not in self._sources]
+        if not places:
+            return
+        from .packages.builder import Builder  # Most files have no package, and need not load this.
+
+        builder = Builder(operation, self._entries, (self._directory or Path()).absolute(), self._locate)
+        self._sources |= await builder.build(places)
+        self._packages |= builder.contents
+
+    def _locate(self, written: str) -> Path:
+        """Return the path of a source. Raises Failed."""
         with suppress(RuntimeError, ValueError):  # There is no such user, so the name is taken literally.
             written = str(Path(written).expanduser())
         if self._directory is None and not written.startswith("/"):
-            return ContentSource(problem="a source needs an absolute path if the cluster file is standard input")
-        path = (self._directory or Path()) / written
+            raise Failed("a source needs an absolute path if the cluster file is standard input")
+        return (self._directory or Path()) / written
+
+    def _read_source(self, written: str, place: Place) -> ContentSource:
+        try:
+            path = self._locate(written)
+        except Failed as error:
+            return ContentSource(problem=error.message)
         try:
             mode = path.stat().st_mode
             if not stat.S_ISREG(mode):  # Opening a pipe would block, and opening a device may have effects.
@@ -92,11 +129,14 @@ def name_in_dump(place: Place) -> str:
     return f"{stem}.{quote(place.attribute, safe='')}"
 
 
+def _names_origin(place: Place) -> bool:
+    return place.source is not None or (place.may_have_package and place.requirement is not None)
+
+
 def _read_entries(text: str) -> dict[str, Any]:
     """Return the declarations of a file that may have sources. The node reports the errors of an invalid one."""
-    if RESOURCES_SECTION not in text or not re.search(
-        r"\bsource\b|\\", text
-    ):  # An escape sequence could spell the word.
+    # An escape sequence could spell the words.
+    if RESOURCES_SECTION not in text or not re.search(r"\b(source|requirement)\b|\\", text):
         return {}
     from covey.config.loading.findings import Source
     from covey.config.loading.yaml_tree import CLUSTER_FILE_LIMITS, child_of, parse, plain

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from covey.config.loading.findings import Problem, Severity
 from covey.config.secrets.secret_text import PRIVATE_KEY_START
+from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.content import MAX_CONTENT_BYTES
 
@@ -41,10 +42,36 @@ class Place(NamedTuple):
     @property
     def source(self) -> str | None:
         """The path, if the value has the form `{source: PATH}`."""
-        if not isinstance(self.value, dict) or list(self.value) != ["source"]:
+        return self._text_under("source")
+
+    @property
+    def requirement(self) -> str | None:
+        """The text, if the value has the form `{requirement: TEXT}`."""
+        return self._text_under("requirement")
+
+    @property
+    def package_key(self) -> str:
+        """Its key among the sources of an apply, if it has a package. No path has this form.
+
+        A path is no key for a package, since one source gives different packages for different platforms.
+        """
+        return f"\0{self.name}\0{self.node}"
+
+    @property
+    def may_have_package(self) -> bool:
+        """Whether it has a package, unless its class is a plugin's that only shares the name of a built-in one."""
+        return self.cls in PACKAGE_CLASSES and self.attribute == PACKAGE_ATTRIBUTE
+
+    def has_package(self, description: ClassDescription | None) -> bool:
+        """Return whether it has a package, given the description of its class."""
+        is_built_in = description is not None and description.controller == self.cls.lower()
+        return self.may_have_package and is_built_in and attribute_type(description, self.attribute) == "content"
+
+    def _text_under(self, key: str) -> str | None:
+        if not isinstance(self.value, dict) or list(self.value) != [key]:
             return None
-        path = self.value["source"]
-        return path if isinstance(path, str) else None
+        text = self.value[key]
+        return text if isinstance(text, str) else None
 
     def find_in(self, entries: Mapping[str, Any]) -> Any:
         """Return the value at the same place of other entries, or None."""

@@ -46,6 +46,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     source_digest: str
     """Identifies what it was built from, so that an unchanged source need not be built again."""
+    requirements_digest: str = ""
+    """Identifies what its libraries were chosen for, so that a change of the project's own code keeps them."""
     wheels: tuple[Wheel, ...]
     needs: tuple[Need, ...] = ()
 

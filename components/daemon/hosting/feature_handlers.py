@@ -52,6 +52,10 @@ class FeatureHandlers:
         """Return what this node provides to the packages that the cluster ships."""
         return await asyncio.to_thread(read_platform)
 
+    @verb(Role.ADMIN, read_only=True)
+    async def package_permit(self) -> None:
+        """Succeed if the caller may change a package. A client calls this so as not to build one in vain."""
+
     async def advertise(self) -> None:
         """Store the features at each join, and when a plugin changes them, until cancelled."""
         machine, retry = self._daemon.machine, RetryDelay(*WATCH_BACKOFF_SECONDS)

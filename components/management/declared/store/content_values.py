@@ -55,12 +55,13 @@ def resolve_contents(
         type_name = attribute_type(classes.get(place.cls), place.attribute)
         if place.value is None or type_name not in ("content", ""):
             continue
-        given = _read_value(place, sources)
+        read = _read_package if place.has_package(classes.get(place.cls)) else _read_value
+        given = read(place, sources)
         is_stored_content = not given.problem and given.reference == place.find_in(stored)
         if not type_name and not is_stored_content:
             continue
         if given.problem:
-            result.problems.append(place.problem(f"{place.attribute}: {given.problem}"))
+            result.problems.append(place.problem(f"{place.attribute}: {given.problem}", given.hint or ""))
         else:
             result.places.append(place)
             is_inline_text = isinstance(place.value, str) and place.value != given.reference
@@ -71,6 +72,15 @@ def resolve_contents(
     # Only the contents of changed entries need to be staged and checked.
     result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
     return result
+
+
+def _read_package(place: Place, sources: Mapping[str, ContentSource]) -> ContentSource:
+    """Return the reference of the manifest at a place, or the problem with it."""
+    if is_content_reference(place.value):
+        return ContentSource(place.value)
+    if place.source is None and place.requirement is None:
+        return ContentSource(problem="write {source: PATH} for a directory or a wheel, or {requirement: TEXT}")
+    return sources.get(place.package_key, ContentSource(problem="only `covey cluster apply` builds a package"))
 
 
 def _read_value(place: Place, sources: Mapping[str, ContentSource]) -> ContentSource:
