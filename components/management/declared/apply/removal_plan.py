@@ -273,6 +273,7 @@ class RemovalPlanner:
             follows=file.version,
             owner=file.owner or file.owner_of(SECTION, declared.name),
             needs_record=True,
+            is_package=declaration.is_package,
             last_undeclared=self.last_undeclared.get(declared.name),
         )
 

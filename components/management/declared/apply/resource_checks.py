@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from covey.components.management.declared.model.declaration import Classes, Declaration, Trigger, split_by_node
 from covey.components.management.declared.model.order import find_cycle
+from covey.components.management.declared.model.packages import is_package_class, list_controllers
 from covey.components.management.declared.model.selectors import LabelsByNode
 from covey.components.management.declared.node.reporting.controller_view import parse_key
 from covey.components.records.declarations import list_places
@@ -21,6 +22,7 @@ from covey.controllers.schema.file_declarations import find_forbidden_overrides
 from covey.controllers.schema.key_notation import OTHER_UNIT_SUFFIXES, UNIT_CLASS
 from covey.controllers.schema.values import octal_warnings
 from covey.errors import BadAttribute, CoveyError
+from msgspec.structs import replace
 
 from .parsing import Entries, problem_at, suggest, warning_at
 from .reference_checks import check_references, find_actor
@@ -221,7 +223,8 @@ def _check_scopes(name: str, declarations: Mapping[str, Declaration], classes: C
     """Yield the errors in a declaration that come from the scopes of its classes.
 
     A declaration and its `on_change` need the same actor, or none. A cluster-scoped declaration also cannot name nodes,
-    or come `after` one that its actor does not apply, because an actor takes its turn alone.
+    or come `after` one that its actor does not apply, because an actor takes its turn alone. Only for a package
+    does the actor wait until all nodes have it.
     """
     declaration = declarations[name]
     own_actor = find_actor(declaration.cls, classes)
@@ -239,9 +242,26 @@ def _check_scopes(name: str, declarations: Mapping[str, Declaration], classes: C
     for index, other in enumerate(declaration.after):
         if other in declaration.sources:
             continue  # `reference_checks.py` has the rules for these.
-        if other in declarations and find_actor(declarations[other].cls, classes) != own_actor:
+        if other not in declarations or _is_package(declarations[other], classes):
+            continue
+        if find_actor(declarations[other].cls, classes) != own_actor:
             message = f"{name} has `scope: cluster`, so it can come only after others of that scope and controller"
             yield problem_at((name, "after", index), message, f"apply {other} first, and remove it from `after`")
+
+
+def _is_package(declaration: Declaration, classes: Classes) -> bool:
+    return any(map(is_package_class, classes.get(declaration.cls, ())))
+
+
+def _after_packages(declarations: Mapping[str, Declaration], classes: Classes) -> dict[str, Declaration]:
+    """Return the declarations, each with the packages that provide its class added to its `after`."""
+    packages = {name: list_controllers(each) for name, each in declarations.items() if _is_package(each, classes)}
+    result = {}
+    for name, each in declarations.items():
+        controllers = {description.controller for description in classes.get(each.cls, ())}
+        providers = [package for package, brought in packages.items() if brought & controllers]
+        result[name] = replace(each, after=(*each.after, *providers))
+    return result
 
 
 def warn_about_octal_numbers(entries: Entries, classes: Classes) -> Iterator[Problem]:
@@ -300,12 +320,12 @@ def _check_order(declarations: Mapping[str, Declaration], classes: Classes) -> I
                 hint = suggest(other, list(declarations)) or "declare it, or remove it from `after`"
                 yield problem_at((name, "after", index), message, hint)
     depends = {cls: {other for each in variants for other in each.depends} for cls, variants in classes.items()}
-    if cycle := find_cycle(declarations, depends):
+    if cycle := find_cycle(_after_packages(declarations, classes), depends):
         # The error is shown at an `after` that is part of the cycle, since that is what the user can change.
         with_after = [name for name in cycle if set(declarations[name].after) & set(cycle)]
         name = with_after[0] if with_after else cycle[0]
         message = f"these declarations wait for each other: {' -> '.join([*cycle, cycle[0]])}"
-        hint = "a declaration also follows those that it refers to, and those of the classes in its `depends`"
+        hint = "a declaration also follows its plugin, those that it refers to, and the classes in its `depends`"
         is_by_reference = not set(cycle).isdisjoint(declarations[name].sources)
         yield problem_at((name, "values" if is_by_reference else "after"), message, hint)
 

@@ -15,6 +15,7 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.components.management.declared.model.declaration import SECTION, Declaration, declared_key, has_secret_file
+from covey.components.management.declared.model.packages import is_package_class
 from covey.components.management.declared.model.selectors import decode_selector
 from covey.components.management.declared.model.units import (
     NO_UNIT,
@@ -45,6 +46,9 @@ from .resource_checks import warn_about_octal_numbers
 MAX_WARNINGS = 20
 """The warnings of a review that an apply prints."""
 
+_ADDED_KEYS = ("approval", "gives_back", "is_package", "sources")
+"""The keys of a stored entry that no cluster file has."""
+
 
 def needs_admin(before: Mapping[str, Any] | None, after: Mapping[str, Any] | None) -> bool:
     """Return whether a change makes the nodes read a secret file, or concerns a command that they run as a check.
@@ -63,7 +67,7 @@ def as_written(entry: Any) -> Any:
 
 
 def _without_added_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in entry.items() if key not in ("approval", "gives_back", "sources")}
+    return {key: value for key, value in entry.items() if key not in _ADDED_KEYS}
 
 
 class Review:
@@ -127,6 +131,8 @@ class Review:
             self._check_units(name, entry, explicit, before)
             if explicit != before:
                 revised[name] = with_sources(explicit, among)
+                if any(map(is_package_class, self.classes[entry["class"]])):
+                    revised[name] = revised[name] | {"is_package": True}
                 unapproved.append(name)
                 continue
             revised[name] = stored[name]

@@ -17,6 +17,8 @@ class Turn(NamedTuple):
     id: str
     names: frozenset[str]
     repeated: frozenset[str] = frozenset()
+    tests_package: bool = False
+    """Whether it is an actor's first turn with new code, which is guarded like the change of the package itself."""
 
 
 class Assignment(NamedTuple):

@@ -111,6 +111,8 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     """Set if an admin has applied it: `required` if its class required that at the time, and otherwise `given`."""
     gives_back: tuple[str, ...] = ()
     """The attributes that a rollback has dropped, and that get their earlier values once. No cluster file has this."""
+    is_package: bool = False
+    """Set by an apply if its class is a built-in one that ships code: see `packages.py`. No cluster file has this."""
     tombstone: Tombstone | None = None
     """Set if this stands for a pending removal, and never in a cluster file. `values` then has only the key, and
     `nodes` and `per_node` have the nodes' definition ids instead of their names."""
@@ -129,8 +131,9 @@ class Declaration(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     @property
     def policy(self) -> RolloutPolicy | None:
-        """Its `rollout`, or the defaults if it has only `on_change`. With a policy, a change that fails is undone."""
-        if self.rollout is None and self.on_change:
+        """Its `rollout`, or the defaults if it has `on_change` or ships code. A failed change with one is undone."""
+        ships_code = self.is_package and not self.tombstone
+        if self.rollout is None and (self.on_change or ships_code):
             return RolloutPolicy()
         return self.rollout
 

@@ -76,13 +76,13 @@ def _decide_step(facts: DeclaredChange, circumstances: Circumstances) -> Fate:
     return Fate("leave")
 
 
-def decide_direct_deletion(*, is_declared: bool, is_file: bool) -> Fate:
+def decide_direct_deletion(*, is_declared: bool, is_file: bool, is_package: bool = False) -> Fate:
     """Return the fate of a resource that is deleted without a plan: by hand, or to undo its failed creation.
 
-    The node saves no copy for that, so only a file can be brought back. covey does not answer for an undeclared
-    resource.
+    The node saves no copy for that, so only a file or a package, which the registry has, can be brought back. covey
+    does not answer for an undeclared resource.
     """
-    if is_declared and not is_file:
+    if is_declared and not (is_file or is_package):
         return Fate("delete", (Cause.NOT_SAVED,), is_irreversible=True)
     return Fate("delete")
 

@@ -51,6 +51,8 @@ class Removal(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """For a rollback, the last earlier version without the resource. Up to 0.6.0, that was not recorded."""
     nodes_without_copy: tuple[int, ...] = ()
     """The nodes on which the plan has shown the deletion as reversible, so that no earlier deletion had left a copy."""
+    is_package: bool = False
+    """As in its former declaration."""
 
     def is_after(self, version: int, owner: str | None) -> bool:
         """Return whether this removal was confirmed after `version` of the settings, and belongs to `owner`.
@@ -126,5 +128,6 @@ class Removals(msgspec.Struct, frozen=True):
             after=tuple(dict.fromkeys(dependants.get(common.name, ()))),
             on_change=common.on_change,
             rollout=common.rollout,
+            is_package=common.is_package,
             tombstone=msgspec.structs.replace(tombstone, last_values=last_values),
         )

@@ -80,7 +80,8 @@ class Enforcement:
         """Enforce the declarations of a controller's actor, until cancelled."""
         name = term.controller
         identity = Identity(actor_number(name), actor_name(name), name, (Comparison(*term.guard),))
-        declared = self._as_actor[name] = self._new(identity, RegistryJournal(self._host.context.bus, term))
+        journal = RegistryJournal(self._host.context.bus, term)
+        declared = self._as_actor[name] = self._new(identity, journal, self.own.workload)
         try:
             await declared.run()
         finally:

@@ -56,6 +56,7 @@ from .reporting.previews import NodePreview
 from .reporting.status import NodeStatus, describe_references
 from .state.declared_class import DeclaredClass
 from .state.entries import CLOCK_TICK_SECONDS
+from .state.workload import Workload
 
 log = logging.getLogger(__name__)
 
@@ -101,8 +102,12 @@ class DeclaredResources:
         on_new_classes: Callable[[], None],
         identity: Identity,
         journal: Journal,
+        own_workload: Workload | None = None,
     ) -> None:
-        """`on_new_classes` is called whenever `workload.classes_in_use` may have changed."""
+        """`on_new_classes` is called whenever `workload.classes_in_use` may have changed.
+
+        An actor gets the `own_workload` of the node that plays it.
+        """
         bus, local = host.context.bus, host.context.local
         self._context = host.context
         self._on_new_classes = on_new_classes
@@ -116,7 +121,9 @@ class DeclaredResources:
         )
         self._progressed = self._surroundings.progressed
         """Wakes `_follow_up`."""
-        self._convergence = Convergence(self._journal.records, self._new_class, self._surroundings.observe)
+        self._convergence = Convergence(
+            self._journal.records, self._new_class, self._surroundings.observe, own_workload
+        )
         self.workload = self._convergence.workload
         self._status = NodeStatus(self._surroundings, self.workload, identity.definition_id)
         self._reconcilers: dict[str, ClassReconciler] = {}

@@ -3,6 +3,9 @@
 A turn applies all changes of its node, so no turn can wait for the turn of another node. A change that needs values
 from all nodes is therefore *queued*: no turn includes it. Once its sources are rolled out and their nodes have stored
 their readings, a successor takes over the queued changes. `model/references.py` defines the other terms.
+
+Packages use the same queue. An actor's changes wait until all online nodes have its new code, because the actor moves
+when its controller restarts. The removal of a package waits for the other removals, which may need its code.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -10,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.order import list_successors
+from covey.components.management.declared.model.packages import find_packages_of_actors, find_waiting_removals
 from covey.components.management.declared.model.references import Collected, Reading, Reference
 
 from .state import ACTIVE, HALTING, Change, Node, Rollout, concerns, may_precede_check
@@ -85,15 +89,19 @@ def find_queued(
         return any(concerns(wanted[reference.resource], node) for node in silent if reference.resource in wanted)
 
     waiting = {name for name in changes for each in wanted[name].references if each.nodes and is_awaited(name, each)}
+    for name, packages in find_packages_of_actors(wanted).items():
+        if name in changes and not packages.isdisjoint(unfinished):
+            waiting.add(name)
+    package_removals = find_waiting_removals(wanted, unfinished).intersection(changes)
     if not waiting:
-        return set()
+        return package_removals
     after = {name: each.after for name, each in wanted.items() if each.after}
     # A queued change may replace a removed resource, or may be what ends its use.
     classes = {wanted[name].cls for name in list_successors(after, waiting).intersection(changes)}
     for name in changes:
         if wanted[name].tombstone and (wanted[name].cls in classes or not may_precede_check(wanted[name])):
             waiting.add(name)
-    return list_successors(after, waiting).intersection(changes)
+    return list_successors(after, waiting).intersection(changes) | package_removals
 
 
 def awaits_only_readings(rollout: Rollout, nodes: Sequence[Node]) -> bool:

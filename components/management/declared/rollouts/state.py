@@ -12,7 +12,7 @@ The *wanted* version of a declaration is the newest one. A change is in one of t
   A change that every node has *skipped* for another reason is unchecked too, until a later turn runs its check.
 - *proved*: some node has succeeded with it. Nodes keep it after their turn.
 - *parked*: it has failed, and a later apply has left it out. No turn includes it until it is retried.
-- *queued*: it needs values from all nodes, and no turn includes it until those are known. See `readings.py`.
+- *queued*: it needs values or code from all nodes, and no turn includes it until those are there. See `readings.py`.
 
 A node's labels may change at any time. A turn uses the labels that the node had when the turn began, so that this node
 and the node that reads its report agree on which changes the turn includes.
@@ -24,7 +24,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 from covey.components.management.declared.model.assignment import Assignment, Turn
-from covey.components.management.declared.model.declaration import Declaration
+from covey.components.management.declared.model.declaration import Declaration, RolloutPolicy
 from covey.components.management.declared.model.references import Reading, Reference
 from covey.components.records.declarations import ACTOR_NAME_PREFIX
 from covey.config.labels import matches
@@ -109,6 +109,8 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a removal, the declarations that its apply has changed. One of them may replace the removed resource."""
     owner: str | None = None
     """The owner of the declaration. A failure stops only the changes of the same owner; see `blame.py`."""
+    tests_package: bool = False
+    """Whether it is an actor's, whose code has changed. The actor then needs a guarded turn, even for equal values."""
 
     def earlier(self, node: Node) -> Declaration | None:
         """Return the version that a node has before its turn, and to which it returns if the turn fails."""
@@ -127,7 +129,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
         if node.id in self.done or (own_wanted := own_version(wanted, node)) is None:
             return False
         own_earlier = own_version(self.earlier(node), node)  # None if the declaration is new on this node.
-        if own_earlier is None or node.id in self.doubtful:
+        if own_earlier is None or node.id in self.doubtful or self.tests_package:
             return True
         # Which other nodes have the declaration makes no difference on this one.
         return replace(own_earlier, nodes=own_wanted.nodes, selector=own_wanted.selector) != own_wanted
@@ -238,6 +240,12 @@ class Rollout:
         """Return whether a name is that of a tombstone."""
         return self.wanted[name].tombstone is not None
 
+    def policy_of(self, name: str) -> RolloutPolicy | None:
+        """Return the policy of a change. One that `tests_package` has at least the defaults."""
+        if self.wanted[name].policy is None and self.changes[name].tests_package:
+            return RolloutPolicy()
+        return self.wanted[name].policy
+
     @cached_property
     def _selector_keys(self) -> set[str]:
         """The keys that the selectors of all versions use."""
@@ -306,7 +314,7 @@ class Rollout:
         repeated = names.intersection(record.abandoned)
         if not record.is_further:  # Otherwise it has repeated the actions in its first turn.
             repeated |= {name for name in names if node.id in self.changes[name].doubtful}
-        return Turn(record.id, names, repeated)
+        return Turn(record.id, names, repeated, any(self.changes[name].tests_package for name in names))
 
     def _premature_removals(self, declarations: Mapping[str, Declaration], node: Node) -> list[str]:
         """Return the tombstones among `declarations` that a node must not get yet.

@@ -67,9 +67,12 @@ def _describe_queued(rollout: Rollout) -> str:
     """Say what the queued changes wait for, or return "" if there are none."""
     names = sorted(rollout.changes.keys() & rollout.progress.queued)
     awaited = sorted({each.text for name in names for each in rollout.wanted[name].references if each.nodes})
-    if not awaited:
+    if not names:
         return ""
-    return f"the rollout of {format_some(_source_names(names))} waits for {format_some(awaited)} from all nodes"
+    subject = f"the rollout of {format_some(_source_names(names))}"
+    if not awaited:  # They are queued for a package.
+        return f"{subject} waits until all nodes have the other changes"
+    return f"{subject} waits for {format_some(awaited)} from all nodes"
 
 
 def as_continuing(status: RolloutStatus) -> RolloutStatus:

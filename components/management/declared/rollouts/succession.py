@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 
 from covey.components.management.declared.model.declaration import Declaration, source_name
 from covey.components.management.declared.model.order import with_dependants
+from covey.components.management.declared.model.packages import find_packages_of_actors
 from msgspec.structs import replace
 
 from .blame import find_failed_changes, find_stopped_changes
@@ -135,7 +136,13 @@ class _Succession:
 
         given_up = {name for node in self.nodes for name in node.given_up}
         awaiting = {name for node in self.nodes for name in node.awaiting}
-        self.candidates = wanted.keys() & (self.changed | present.changes.keys() | given_up | awaiting)
+        packages = find_packages_of_actors(wanted)
+        self._with_new_code = {
+            name for name in packages if packages[name] & self.changed and not wanted[name].tombstone
+        }
+        """The declarations of the actors whose packages change."""
+        needing_turn = given_up | awaiting | self._with_new_code
+        self.candidates = wanted.keys() & (self.changed | present.changes.keys() | needing_turn)
         """The declarations for which some node may need a turn."""
 
         self._superseded = _list_superseded(present, wanted, self.nodes)
@@ -158,7 +165,15 @@ class _Succession:
         change = replace(change, doubtful=(*doubtful, *awaiting))
         if self._wanted[name].tombstone:
             change = replace(change, companions=self._companions(name))
-        return change
+        if name in self._with_new_code:
+            return replace(change, tests_package=True)
+        is_untested = self._present.changes.get(name, Change()).tests_package and not self._has_actor_passed(name)
+        return replace(change, tests_package=is_untested)
+
+    def _has_actor_passed(self, name: str) -> bool:
+        """Return whether an actor has passed a turn of the present rollout with a change."""
+        present = self._present
+        return any(name in present.pending(node) for node in self.nodes if present.turn_state(node) == "done")
 
     def is_proved(self, name: str, change: Change) -> bool:
         """Return whether the wanted version is known to work.
@@ -273,8 +288,8 @@ class _Succession:
             return _Position(None)  # The node takes the new resource back, together with the removal of the old one.
         # `is` tells the wanted version from an earlier one that merely equals it, as after a rollback.
         has_wanted = is_unchanged and version is present.wanted[name]
-        if not has_wanted or name in node.awaiting:
-            return _Position(version)  # It has yet to get the wanted version, or to apply a changed secret.
+        if not has_wanted or name in node.awaiting or name in self._with_new_code:
+            return _Position(version)  # It has yet to get the wanted version, or to try a changed secret or new code.
         has_passed_turn = present.turn_state(node) == "done" and name not in present.sidelined
         # It has succeeded in its last turn, in an earlier rollout, or in a turn that a service's check has reopened.
         if has_passed_turn or node.id in old.done or name in present.last_turn(node).kept:

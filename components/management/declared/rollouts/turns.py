@@ -123,7 +123,7 @@ class _Step:
             return replace(record, state="done", declaration="", message=report.message)
         if report and report.is_final:
             return replace(record, state="failed", declaration=report.failed, message=report.message)
-        policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.wanted[name].policy)]
+        policies = [policy for name in self.rollout.pending(node) if (policy := self.rollout.policy_of(name))]
         if not node.is_online and policies:
             message = "it went offline during its turn, so the result is unknown"
             return TurnRecord(record.id, "lost", message=message, kept=record.kept, labels=record.labels)

@@ -285,7 +285,8 @@ class PlannedChange:
         if action == "define":
             # If this node has seen or created the resource before, somebody has deleted it and this is a repair.
             is_repair = self.entry.was_seen or isinstance(record.origin, Created)
-            deletion = decide_direct_deletion(is_declared=True, is_file=self._is_file)
+            is_package = self._declared.has_packages
+            deletion = decide_direct_deletion(is_declared=True, is_file=self._is_file, is_package=is_package)
             if not (is_repair or deletion.is_irreversible):  # Nobody has confirmed this deletion.
                 return Undefine(self.key)
             return SetBack(unknown=record.unknown_attributes)  # Without values, it does nothing.

@@ -48,11 +48,32 @@ NORMAL_FORM_HINT = "if that is another form of the same value, the controller's 
 def plan(now: float, declared: DeclaredClass, observation: Observation) -> Work:
     """Decide what to do next about a class, and update the standing of each of its declarations."""
     work = Work(now, observation)
-    review_records(declared, work)
+    if not declared.provision.is_going_back:  # The faulty code must not run an undo.
+        review_records(declared, work)
+    if waiting := _wait_for_package(declared, work):
+        for entry in declared.entries.values():
+            entry.standing, entry.reason = waiting
+            entry.action = ""
+            entry.grace_until = None  # The class gets its time to appear once the package is there.
+        return work
     planner = _Planner(declared, work)
     for name, entry in declared.entries.items():
         entry.standing, entry.reason = planner.plan_entry(name, entry)
     return work
+
+
+def _wait_for_package(declared: DeclaredClass, work: Work) -> tuple[Standing, str] | None:
+    """Return the standing of all declarations of a class until its package's code has discovered, and then None."""
+    provision = declared.provision
+    if provision.is_switching:
+        return "busy", ""
+    if provision.wait:
+        return "unknown", f"it {provision.wait}"
+    if provision.is_going_back:
+        return "unknown", "the previous version of its plugin is not back yet"
+    if not work.observation.problem and work.await_discovery(provision.changed_at):
+        return "busy", ""
+    return None
 
 
 class _Planner:

@@ -52,6 +52,8 @@ APPEARED = "it has appeared although no restoration has succeeded, so it may lac
 
 LEFT_AS_IT_IS = "it is left as it is, because an undo neither deletes nor overwrites data"
 
+CLASS_IS_GONE = "it is left as it is, because only the failed version of its plugin has its class"
+
 MAX_FORMER_RESOURCES = 500
 """The removed resources of a class whose records stay for a later rollback."""
 
@@ -92,6 +94,7 @@ def review_records(declared: DeclaredClass, work: Work) -> None:
             continue  # The undo waits for the controller, which is starting.
         else:
             _convert_units(declared.description, record)
+            _omit_lost_attributes(declared, record)
             _Review(declared, resource_id, work).run()
 
 
@@ -192,6 +195,28 @@ def _convert_units(description: ClassDescription, record: Record) -> None:
     if isinstance(undo, SetBack) and undo.units:
         values = parse_quantities(description, with_units(description, undo.values, undo.units))
         record.replace_undo(SetBack(values, units_in_use([description], [values]), undo.unknown))
+
+
+def _omit_lost_attributes(declared: DeclaredClass, record: Record) -> None:
+    """Take the attributes out of a pending undo that the class no longer has, since its package has gone back.
+
+    If the failed version has only renamed one, the previous declaration sets it under its former name.
+    """
+    undo, description = record.undo, declared.description
+    if not isinstance(record.state, Failed) or not isinstance(undo, SetBack) or description is None:
+        return
+    if lost := [name for name in undo.values if description.attribute(description.current_name(name)) is None]:
+        values = {name: value for name, value in undo.values.items() if name not in lost}
+        record.replace_undo(replace(undo, values=values, unknown=(*undo.unknown, *lost)))
+
+
+def abandon_undos(declared: DeclaredClass) -> None:
+    """End the undos of a class that has gone with the failed version of its package."""
+    for record in declared.records.values():
+        if isinstance(record.state, Failed):
+            record.begin_undo()
+        if isinstance(record.state, Reverting):
+            _drop_undo(record, CLASS_IS_GONE)
 
 
 def undo_request(cls: str, resource_id: str, record: Record) -> ChangeRequest:

@@ -144,8 +144,8 @@ class ChangeSender:
 
     @contextmanager
     def _copying(self, resource_ids: Collection[str]) -> Iterator[None]:
-        """Stop the clock of a turn while the controller works on the data of some resources."""
-        if self._declared.restores_deleted:
+        """Stop the clock of a turn while the controller works on the data or the packages of some resources."""
+        if self._declared.restores_deleted or self._declared.has_packages:
             self._declared.copying.update(resource_ids)
             self._surroundings.progressed.set()
         try:
@@ -160,6 +160,9 @@ class ChangeSender:
         `removal` names its tombstone, if it has one. The caller notes a success. Raises CoveyError.
         """
         send: Callable[[ChangeRequest], Awaitable[Row]] = self._surroundings.runner.request
+        if self._declared.has_packages:
+            with self._copying([request.id]):
+                return await send(request)
         if not self._declared.restores_deleted or request.what == "set":
             return await send(request)
         record = self._declared.records[request.id]
@@ -269,7 +272,9 @@ class ChangeSender:
             if not values:
                 return
             request = ChangeRequest("set", self._cls, change.entry.id, values)
-        row = await self._surroundings.runner.request(request)
+        # A package is fetched and unpacked within its class's `change_deadline`, however short the turn's timeout is.
+        with self._copying([change.entry.id] if self._declared.has_packages else []):
+            row = await self._surroundings.runner.request(request)
         # The controller may return a value in another form than was declared, which must not count as drift.
         change.learn_normal_forms(request.values, row.attributes, current_timestamp())
 

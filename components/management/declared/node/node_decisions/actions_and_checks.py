@@ -122,7 +122,7 @@ class JobScheduler:
             for name, entry in self._workload.entries.items()
             if entry.is_busy and not self._workload.record_of(name).attempts.awaits_actions
         }
-        names |= {record.name for record in self._workload.active_records() if record.is_about_to_be_undone}
+        names |= {record.name for _, record in self._workload.list_due_undos()}
         # An undo is *settling* if it has been made, but a backend with a `settle` time does not show it yet.
         for observation, resource_id, record in self._workload.observe_active():
             if isinstance(record.state, GivenUp) and not observation.problem and observation.is_settling(resource_id):

@@ -18,6 +18,7 @@ from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import source_name
 from covey.components.management.declared.node.class_decisions import due_changes
 from covey.components.management.declared.node.class_decisions.reports import KEEPS_CHANGING
+from covey.components.management.declared.node.class_decisions.undo import abandon_undos
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import CLOCK_TICK_SECONDS, Observation, Work
 from covey.components.management.declared.node.state.record import Records
@@ -33,6 +34,7 @@ from covey.components.management.declared.node.state.workload import Workload
 from covey.components.management.declared.rollouts.state import TurnReport
 
 from .actions_and_checks import CHECK_INTERVAL_SECONDS, ActionOrCheck, JobScheduler
+from .providers import find_provision, is_needed_for_undos
 from .sources import Sources
 from .turn_outcome import LocalTurn, blame
 from .waits import find_unsettled_changes, update_waits
@@ -48,12 +50,20 @@ class Step:
 
 
 class Convergence:
-    """Decides how a node comes to match its assignment. `records` is the content of its journal."""
+    """Decides how a node comes to match its assignment. `records` is the content of its journal.
+
+    For an actor, `host` is the workload of the node that plays it, which has the packages.
+    """
 
     def __init__(
-        self, records: Records, new_class: Callable[[], DeclaredClass], observe: Callable[[str], Observation]
+        self,
+        records: Records,
+        new_class: Callable[[], DeclaredClass],
+        observe: Callable[[str], Observation],
+        host: Workload | None = None,
     ) -> None:
         self.workload = Workload(records, new_class, observe)
+        self._host = host or self.workload
         self.jobs = JobScheduler(self.workload)
         self.sources = Sources(self.workload)
         self._turn: LocalTurn | None = None
@@ -158,7 +168,12 @@ class Convergence:
             for other in self.workload.classes:
                 if description := self.workload.observe(other).description:
                     self.workload.learn_dependencies(other, description.depends)
+        declared.provision = find_provision(self._host, cls)
+        if self._is_gone_with_package(declared, observation):
+            abandon_undos(declared)
         work = due_changes.plan(now, declared, observation)
+        if self._host is not self.workload and (declared.provision.wait or declared.provision.is_going_back):
+            work.plan_at(now + CHECK_INTERVAL_SECONDS)  # The progress of its host does not wake an actor.
         for name in self.sources.names & declared.entries.keys():
             work.await_discovery(self.sources.readable_from(name))
         update_waits(self.workload, self._turn)
@@ -169,21 +184,27 @@ class Convergence:
             self._delay_undos(now, cls, work)
         return work
 
+    def _is_gone_with_package(self, declared: DeclaredClass, observation: Observation) -> bool:
+        """Return whether a class is missing after the undo of a package, so that no code is left for its own undos."""
+        if observation.description or observation.expects_controller or declared.provision.is_going_back:
+            return False
+        return any(each.has_packages and record.has_failed for each, _, record in self.workload.active())
+
     def _delay_undos(self, now: float, cls: str, work: Work) -> None:
         """Postpone the undos of `cls` that must wait for an undo in another class.
 
-        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file that
-        the failed change has created. The undo `Restore` brings back a resource that the change has removed.
+        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file or a
+        package that the failed change has created. The undo `Restore` brings back a resource that it has removed.
         """
         declared = self.workload.classes[cls]
         dependencies = [self.workload.classes.get(other) for other in self.workload.depends.get(cls, ())]
-        others = [
-            (other, record.undo)
-            for other, _, record in self.workload.active()
-            if other is not declared and record.is_about_to_be_undone
-        ]
+        others = [(other, record.undo) for other, record in self.workload.list_due_undos() if other is not declared]
+        if declared.has_packages:
+            first_versions = [each for each in work.undos if isinstance(declared.records[each].undo, Undefine)]
+            needed = {each for each in first_versions if is_needed_for_undos(self.workload, declared, each)}
+            work.undos = [each for each in work.undos if each not in needed]
         # A dependency is restored first. For example, a group must exist before an account can return to it.
-        if any(isinstance(undo, Restore) and other in dependencies for other, undo in others):
+        elif any(isinstance(undo, Restore) and other in dependencies for other, undo in others):
             work.undos = []
         # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
         elif any(not isinstance(undo, Undefine) for _, undo in others):
@@ -203,6 +224,7 @@ class Convergence:
             turn.advance(now)
         self._undo_removals_outside_turn(now)
         update_waits(self.workload, self._turn)
+        self._update_provisions()
         step.jobs, step.next_at = self.jobs.start_due(now, self._turn, self.sources.names)
         self._request_verifications(now)
         self._request_verifications_of_undos(now)
@@ -210,6 +232,14 @@ class Convergence:
             self._conclude_turn(now, turn, step)
         self._close_passed_changes()
         return step
+
+    def _update_provisions(self) -> None:
+        """Have each class planned whose package has made progress."""
+        for cls, declared in self.workload.classes.items():
+            provision = find_provision(self._host, cls)
+            if provision != declared.provision:
+                declared.provision = provision
+                declared.needs_plan = True
 
     def _undo_removals_outside_turn(self, now: float) -> None:
         """Bring back what a node has removed while catching up, if a change that followed has failed.

@@ -70,7 +70,7 @@ class LocalTurn:
         policies = [declaration.policy for declaration in declarations if declaration.policy]
         self._timeout = max(policy.timeout_seconds for policy in policies or [RolloutPolicy()])
         # A rename removes a resource before its successor is tried, so a failure must bring that back in any case.
-        self._wants_guard = bool(policies) or is_rename(declarations)
+        self._wants_guard = bool(policies) or is_rename(declarations) or turn.tests_package
         self._started_at = now
         self._waited = 0.0
         """The seconds that do not count towards the timeout. See `_count_waiting`."""
@@ -113,7 +113,7 @@ class LocalTurn:
     def _count_waiting(self, now: float) -> None:
         """Add up the time that does not count towards the turn's timeout, and note whether the turn is waiting now.
 
-        The turn's clock stops while it waits for a controller, for the transfer of contents or data, for a change to
+        The turn's clock stops while it waits for a controller, for contents, packages or data, for a change to
         become visible, or for an absence to be confirmed. Each of those has a time limit of its own.
         """
         if self._waiting_since is not None:
@@ -303,9 +303,11 @@ class LocalTurn:
         observed = self._workload.observe_active()
         # A discovery must confirm an undo, unless its class cannot be discovered.
         unverified = {record.name for each, _, record in observed if record.is_undo_unverified and not each.problem}
+        # An undo that waits for the previous code of its class may never be made.
+        blocked = {record.name for each, _, record in self._workload.active() if each.provision.has_failing_undo}
         for record in records:
             is_finished = isinstance(record.state, GivenUp) and not record.actions and record.name not in unverified
-            if not is_finished and not record.error:
+            if not is_finished and not record.error and record.name not in blocked:
                 return None
         parts = [record.describe_failure() for record in records if record.name == failure.name] or [failure.message]
         others = [record for record in records if record.name != failure.name]
@@ -323,7 +325,7 @@ class LocalTurn:
         postponed = self.names - self._due_names()
         unchecked = frozenset(name for name in self.names if name in self.skipped or workload.proves_nothing(name))
         are_others_checked = unchecked <= postponed
-        if postponed and are_others_checked:
+        if postponed and are_others_checked and not self.has_passed:
             self.has_passed = True
             self._started_at = now  # The removals get a timeout of their own.
             return None

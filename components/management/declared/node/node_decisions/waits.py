@@ -7,7 +7,7 @@ A declaration is either a *change*, which creates or alters a resource, or a *re
 - A removal waits for the changes and removals of the classes that depend on its class.
 - A removal that cannot be undone also waits until the changes are known to work.
 
-`removal_order.py` defines the exceptions: *early* and *late* removals.
+`removal_order.py` defines the exceptions: *early* and *late* removals. `providers.py` has the rules for packages.
 
 `after` names prerequisites, so a failed prerequisite holds the declaration up. `depends` relates whole classes, whose
 resources may be unrelated, so a failure holds up less: see `_GroupWaits`.
@@ -25,6 +25,7 @@ from collections.abc import Collection, Iterable
 from covey.components.management.declared.node.state.entries import Entry, Wait
 from covey.components.management.declared.node.state.workload import Workload
 
+from .providers import find_dependent_removal
 from .removal_order import find_early_removals, find_late_removals
 from .turn_outcome import LocalTurn, is_rename
 
@@ -157,6 +158,8 @@ class _Walk:
         known to work, because any of them may be what replaces the resource.
         """
         turn = self._turn
+        if entry.declaration.is_package and (dependant := find_dependent_removal(self._workload, entry)):
+            return Wait(dependant, "postponed")
         description = self._workload.observe(entry.declaration.cls).description
         can_be_undone = description is not None and description.is_restorable and entry.declaration.is_reversible
         if turn and name in turn.names:
@@ -195,7 +198,7 @@ class _Walk:
         """Note what the successors of a declaration must wait for: itself if it is unfinished, or what it waits for."""
         group = entry.declaration.group
         is_removal = entry.declaration.tombstone is not None
-        wait = self._wait_by_name[name] = _wait_for(name, entry) or entry.wait
+        wait = self._wait_by_name[name] = entry.as_wait(name) or entry.wait
         if wait:
             self._wait_by_group.add(group, name, wait, is_removal)
         self._changed_at_by_group[group] = max(self._changed_at_by_group.get(group, -math.inf), entry.changed_at)
@@ -215,20 +218,10 @@ def _find_dependent_changes(workload: Workload, names_in_turn: Collection[str]) 
     if not workload.removals:
         return waits
     for name, entry in workload.entries.items():
-        if not entry.declaration.tombstone and (wait := _wait_for(name, entry)):
+        if not entry.declaration.tombstone and (wait := entry.as_wait(name)):
             for cls in workload.depends.get(entry.declaration.cls, ()):
                 waits.add(cls, name, wait)
     return waits
-
-
-def _wait_for(name: str, entry: Entry) -> Wait | None:
-    """Return the `Wait` of anything that must follow the declaration `name`, or None if there is no need to wait.
-
-    If that declaration is busy but is itself stuck behind another one, the result names the other one.
-    """
-    if entry.standing not in ("busy", "unknown", "failed"):
-        return None
-    return _worst([Wait(name, entry.standing), entry.wait])
 
 
 def _worst(waits: Iterable[Wait | None]) -> Wait | None:

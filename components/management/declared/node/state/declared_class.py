@@ -7,13 +7,14 @@ from typing import Any, NamedTuple
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration, Target, declared_key, is_built_in_file
 from covey.components.management.declared.model.halts import Verdict
+from covey.components.management.declared.model.packages import is_package_class
 from covey.components.management.declared.model.units import Units, parse_quantities, with_units
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.file_declarations import is_absence
 from covey.controllers.schema.key_notation import key_text
 from covey.errors import BadAttribute
 
-from .entries import Entry, ExpectedResult, Wait, digest, is_comparable
+from .entries import Entry, ExpectedResult, Provision, Wait, digest, is_comparable
 from .lifecycle import OnlyCopy
 from .record import Record
 from .states import Applying, DataStep, Failure, Settled
@@ -53,7 +54,8 @@ class DeclaredClass:
         """
         self.verdicts: Mapping[str, Verdict] = {}
         self.copying: set[str] = set()
-        """The ids of the resources whose data a running call saves, deletes or restores."""
+        """The ids of the resources whose data a running call saves, deletes or restores, or whose code it ships."""
+        self.provision = Provision()
         self.needs_plan = False
         """Whether something has happened since the last plan that may make a change due."""
         self.awaits_contents = False
@@ -206,6 +208,17 @@ class DeclaredClass:
     def is_restorable(self) -> bool:
         """Whether the controller can save and restore the resources."""
         return self.description is not None and self.description.is_restorable
+
+    @property
+    def has_packages(self) -> bool:
+        """Whether the resources are packages. Until its controller has started, only a declaration can tell."""
+        if self.description is None:
+            return any(entry.declaration.is_package for entry in self.entries.values())
+        return is_package_class(self.description)
+
+    def id_of(self, key: Mapping[str, Any]) -> str | None:
+        """Return the id of the resource with a key, or None while the class is unknown."""
+        return self.description.id_of(self._node, key) if self.description else None
 
     @property
     def is_in_use(self) -> bool:

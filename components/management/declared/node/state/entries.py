@@ -59,6 +59,26 @@ class Wait(NamedTuple):
         return f"waits for {self.name}{states.get(self.standing, '')}"
 
 
+class Provision(NamedTuple):
+    """How the shipped code of a class stands on this node. The default is that nothing holds the class up."""
+
+    wait: Wait | None = None
+    """The package for which its declarations wait."""
+    changed_at: float = -math.inf
+    """When its package was last changed. An earlier discovery is that of other code."""
+    is_going_back: bool = False
+    """Whether its package has yet to return to the previous version, for which its undos wait."""
+    has_failing_undo: bool = False
+    """Whether that return fails, and so may never happen."""
+
+    @property
+    def is_switching(self) -> bool:
+        """Whether other code is about to run."""
+        if self.is_going_back:
+            return not self.has_failing_undo
+        return self.wait is not None and not self.wait.is_stuck
+
+
 @dataclass(frozen=True)
 class Observation:
     """What the node knows about a class."""
@@ -245,6 +265,17 @@ class Entry:
         """Say which value the declaration waits for. The caller supplies the subject."""
         assert self.awaited is not None
         return f"waits for the value of {self.awaited.name}{', which is unknown' if self.awaited.is_stuck else ''}"
+
+    def as_wait(self, name: str) -> Wait | None:
+        """Return the `Wait` of anything that must follow this declaration `name`, or None if there is no need to wait.
+
+        If this one is stuck behind another one without having failed itself, the result names the other one.
+        """
+        if self.standing not in ("busy", "unknown", "failed"):
+            return None
+        if self.standing == "busy" and self.wait and self.wait.is_stuck:
+            return self.wait
+        return Wait(name, self.standing)
 
     @property
     def is_postponed(self) -> bool:

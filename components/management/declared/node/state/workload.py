@@ -129,6 +129,11 @@ class Workload:
         """Return the records that are not settled, of all declarations or of those with these `names`."""
         return [record for _, _, record in self.active() if names is None or record.name in names]
 
+    def list_due_undos(self) -> list[tuple[DeclaredClass, Record]]:
+        """Return the records that are about to be undone, without those that wait for a package's failing undo."""
+        active = [(declared, record) for declared, _, record in self.active() if record.is_about_to_be_undone]
+        return [(declared, record) for declared, record in active if not declared.provision.has_failing_undo]
+
     def observe_active(self) -> Iterator[tuple[Observation, str, Record]]:
         """Like `active`, with an observation in place of the class. It omits the classes without a description."""
         for cls, declared in self.classes.items():

@@ -1,0 +1,57 @@
+"""The order between a shipped package and the declarations of its classes. Pure: no I/O.
+
+A *package* is a declaration whose resource is code, such as a `Plugin`. It *provides* the classes of the controller
+that it names. No declaration stores that relation: a class's description names its controller, and so does an actor.
+"""
+
+from collections.abc import Collection, Mapping
+
+from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES
+from covey.controllers.schema.classes import ClassDescription
+
+from .actors import actor_name
+from .declaration import Declaration
+from .order import list_successors
+
+NAME_ATTRIBUTE = "Name"
+"""The key of a package, which is also the name of the controller that it brings."""
+
+
+def is_package_class(description: ClassDescription) -> bool:
+    """Return whether this is one of covey's own `PACKAGE_CLASSES`, and not a plugin's class with the same name."""
+    package = description.attribute(PACKAGE_ATTRIBUTE)
+    if description.name not in PACKAGE_CLASSES or package is None:
+        return False
+    return description.controller == description.name.lower() and package.type == "content"
+
+
+def list_controllers(package: Declaration) -> set[str]:
+    """Return the controllers that a package names on any node."""
+    all_values = (package.values, *package.per_node.values())
+    return {str(values[NAME_ATTRIBUTE]) for values in all_values if NAME_ATTRIBUTE in values}
+
+
+def find_packages_of_actors(declarations: Mapping[str, Declaration]) -> dict[str, set[str]]:
+    """Return the packages that each declaration of an actor follows, if it follows any.
+
+    These are the ones that bring the actor's controller, and those in the declaration's `after`.
+    """
+    packages = {name: each for name, each in declarations.items() if each.is_package and not each.tombstone}
+    found: dict[str, set[str]] = {}
+    for package_name, package in packages.items():
+        actors = set(map(actor_name, list_controllers(package)))
+        for name, each in declarations.items():
+            if each.has_actor and (package_name in each.after or not actors.isdisjoint(each.nodes)):
+                found.setdefault(name, set()).add(package_name)
+    return found
+
+
+def find_waiting_removals(declarations: Mapping[str, Declaration], unfinished: Collection[str]) -> set[str]:
+    """Return the removals of packages, and those that follow them, if any other removal is `unfinished`.
+
+    Only a node knows which classes a package provides, so any other removal may need its code.
+    """
+    removals = {name: each for name, each in declarations.items() if each.tombstone}
+    packages = [name for name, each in removals.items() if each.is_package]
+    last = list_successors({name: each.after for name, each in removals.items()}, packages)
+    return set() if (removals.keys() - last).isdisjoint(unfinished) else last
