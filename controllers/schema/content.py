@@ -8,6 +8,9 @@ MAX_CONTENT_BYTES = 256 * 1024
 MAX_STAGED_BYTES = 320 * 1024 * 1024
 """The contents that one apply can add: all the packages that a cluster can have, and 64 MiB of files."""
 
+SECONDS_PER_CONTENT = 1.0
+"""What each new content adds to the timeouts of an apply. The registry stores them one after another."""
+
 REFERENCE_PREFIX = "sha256:"
 
 FOUND_PREFIX = "found:"

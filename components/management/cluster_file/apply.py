@@ -43,6 +43,7 @@ from covey.components.sections.service import TIMEOUT_SECONDS
 from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Finding, render_findings, sort_findings
 from covey.controllers.schema.catalog import FILE_CLASS
+from covey.controllers.schema.content import SECONDS_PER_CONTENT
 from covey.errors import (
     BadArguments,
     Busy,
@@ -58,7 +59,7 @@ from covey.errors import (
 
 from .controller_section import check_failover_services
 from .declared_units import check_declared_units, warn_of_refused_actions
-from .history.contents import show_contents
+from .history.contents import ContentCollector, show_contents
 from .history.recorder import SettingsHistory, require_version
 from .history.rollouts import plan_endings
 from .ownership import plan_owners
@@ -94,11 +95,14 @@ class _Conditions(NamedTuple):
 class ClusterFileHandlers:
     """Applies, rolls back and dumps the cluster's settings."""
 
-    def __init__(self, rpc: RpcContext, planners: SectionPlanners, history: SettingsHistory) -> None:
+    def __init__(
+        self, rpc: RpcContext, planners: SectionPlanners, history: SettingsHistory, collector: ContentCollector
+    ) -> None:
         self._rpc = rpc
         self._bus = rpc.local_node.bus
         self._planners = planners
         self._history = history
+        self._collector = collector
         self._apply_lock = asyncio.Lock()
 
     @verb(Role.OPERATOR)
@@ -294,6 +298,8 @@ class ClusterFileHandlers:
             planners = await self._planners.find(sections, file.text)
             async with self._apply_lock:
                 planned, result = await self._commit(request, file, planners, record, command, conditions)
+                if not result.plan:
+                    await self._collector.retire_wheels(planned.changes)
             if not result.plan:
                 await self._roll_out(planned, planners)
             changes = await show_contents(self._bus, result.changes)
@@ -454,7 +460,8 @@ class ClusterFileHandlers:
                 record.update(count=0, changes=[], asked=True)
                 return None, plan
             if plan.contents:
-                await call_resources(self._bus, timeout=TIMEOUT_SECONDS).content_commit(references=plan.contents)
+                timeout = TIMEOUT_SECONDS + SECONDS_PER_CONTENT * len(plan.contents)
+                await call_resources(self._bus, timeout=timeout).content_commit(references=plan.contents)
             return cast(Transaction, plan.transaction()), plan
 
         async def submit(transaction: Transaction) -> int | None:

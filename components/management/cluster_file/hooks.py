@@ -29,9 +29,9 @@ def extend_dcm(host: DcmHost) -> None:
     applications = ApplicationPlanner(local_node, plugins, host.watcher)
     planners = SectionPlanners(rpc, host.components, controllers, networks, applications)
     history = SettingsHistory(local_node, planners.read_settings)
-    files = ClusterFileHandlers(rpc, planners, history)
-    drift = DriftHandlers(local_node, LocalReporter(local_node, host.enrolment, plugins), host.status.other_clusters)
     collector = ContentCollector(local_node, history)
+    files = ClusterFileHandlers(rpc, planners, history, collector)
+    drift = DriftHandlers(local_node, LocalReporter(local_node, host.enrolment, plugins), host.status.other_clusters)
     host.handlers += [applications, settings, files, drift]
     host.handlers += [HoldHandlers(rpc, files, history), HistoryHandlers(rpc, history)]
     host.tasks += [partial(history.run, daemon), partial(collector.run, daemon), settings.follow_cluster]

@@ -57,6 +57,7 @@ from .file_modes import find_private_sources
 from .halted_plan import Halt, HaltedSteps, read_halts
 from .leftover_plan import plan_leftovers, resume_rollback
 from .node_preview import NodePreview
+from .package_contents import plan_wheels
 from .parsing import parse_section, problem_at
 from .pending_plan import PendingRemovals
 from .protection import refuse_protected_dependants, refuse_protected_removals
@@ -103,6 +104,7 @@ class Planner:
         )
         changed = {change.name: after[change.name] for change in plan.changes if change.after}
         problems = self._find_disputes(plan.changes, file.classes)
+        problems += await plan_wheels(apply, self._contents, resolved.places)
         problems += await check_against_cluster(apply, changed)
         problems += warn_of_unmatched(apply.after, revised, apply.labels)
         problems = with_near_misses(problems, changed, after, {**self._contents.staged, **resolved.texts})

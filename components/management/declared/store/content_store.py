@@ -5,7 +5,8 @@ make the changes, and before the apply's transaction, which would be too large w
 `COLLECTED_KEY`, so it fails if a content that it relies on may have been collected since it was planned.
 
 A *content* is the bytes of a value of `type: content`, and its *reference* is `sha256:HEX`. A `Place` is an attribute
-of an entry where one may appear. To *collect* a content is to delete it once nothing refers to it.
+of an entry where one may appear. To *collect* a content is to delete it once nothing refers to it. The wheels of
+a package are contents too: see `packages.py`.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequen
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import batched
-from typing import Any
+from typing import Any, NamedTuple
 
 from covey.bus.rpc.client import Client
 from covey.components.interfaces.cluster_file import Change
@@ -26,7 +27,7 @@ from covey.components.records.declarations import TOO_LARGE, Place, list_places
 from covey.components.records.registry_keys import CONTENT_PREFIX
 from covey.components.sections.plan import ClusterFile, Plan
 from covey.components.sections.service import read_stored, revision_of
-from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES, Manifest, decode_manifest
+from covey.controllers.packages.manifest import Manifest, decode_manifest
 from covey.controllers.schema.content import (
     MAX_CONTENT_BYTES,
     MAX_STAGED_BYTES,
@@ -38,6 +39,7 @@ from covey.controllers.schema.values import format_value
 from covey.errors import BadAttribute, Busy, CoveyError, Failed, KeyNotFound, QuotaExceeded, TooLarge
 
 from .content_values import Resolved, resolve_contents, warn_about_secrets
+from .packages import describe_package, list_packages
 
 DATA_PREFIX = CONTENT_PREFIX + "data/"
 """The bytes of each reference, in base64. Only components can write here."""
@@ -50,6 +52,9 @@ COLLECTED_KEY = "/collected/content"
 
 STAGING_SECONDS = 300.0
 """How long the staged contents outlast the last addition."""
+
+STAGING_BYTES = MAX_STAGED_BYTES + 64 * 1024 * 1024
+"""The memory for staged contents. An apply of the largest size leaves room for others."""
 
 MIN_STAGED_BYTES = 1024
 """What a small content counts as, which bounds their number."""
@@ -66,6 +71,13 @@ TRANSFER_TIMEOUT_SECONDS = 60.0
 
 MAX_SHOWN_BYTES = 1024 * 1024
 """The text that one plan or diff shows. Further contents appear by their size and digest."""
+
+
+class Inventory(NamedTuple):
+    """The size of each content that is stored or staged, and the references of the stored ones."""
+
+    sizes: dict[str, int]
+    stored: frozenset[str]
 
 
 class ContentStore:
@@ -88,7 +100,7 @@ class ContentStore:
             reference = content_reference(data)
             self.staged.pop(reference, None)  # A content that is staged again becomes the newest.
             self.staged[reference] = data
-        room = 2 * MAX_STAGED_BYTES  # That is enough for two applies of the largest size.
+        room = STAGING_BYTES
         for reference in reversed(list(self.staged)):
             room -= max(len(self.staged[reference]), MIN_STAGED_BYTES)
             if room < 0:
@@ -103,9 +115,16 @@ class ContentStore:
 
     async def missing(self, references: Sequence[str]) -> list[str]:
         """Return the references that are neither stored nor staged, and keep the staged ones for longer."""
-        stored = await self._read_sizes()
         self._postpone_expiry()
-        return [reference for reference in references if reference not in stored and reference not in self.staged]
+        available = (await self.take_inventory()).sizes
+        return [reference for reference in references if reference not in available]
+
+    async def take_inventory(self) -> Inventory:
+        """Return what is staged and what is stored."""
+        # The staged contents are listed first, since a concurrent commit forgets them once they are stored.
+        staged = {reference: len(data) for reference, data in self.staged.items()}
+        stored = (await read_stored(self._bus, SIZES_PREFIX)).values
+        return Inventory(staged | stored, frozenset(stored))
 
     async def resolve(
         self, file: ClusterFile, entries: Mapping[str, Any], stored: Mapping[str, Any], classes: Classes
@@ -122,30 +141,15 @@ class ContentStore:
         if not resolved.places:  # No changed entry has a content.
             return resolved, Plan()
         plan = Plan(compare={COLLECTED_KEY: await revision_of(self._bus, COLLECTED_KEY)})
-        sizes = await self._read_sizes()
-        self.stage([data for reference, data in resolved.texts.items() if reference not in sizes])
-        new = [place for place in resolved.places if place.value not in sizes]
+        inventory = await self.take_inventory()
+        self.stage([data for reference, data in resolved.texts.items() if reference not in inventory.stored])
+        new = [place for place in resolved.places if place.value not in inventory.stored]
         plan.contents = sorted({place.value for place in new})
         for place in new:
-            if place.value not in self.staged:
+            if place.value not in inventory.sizes and place.value not in self.staged:
                 message = f"{place.attribute}: the cluster does not have the content {place.value}"
                 hint = "write its text or {source: PATH}, as `covey cluster dump --files` does, or else try again"
                 resolved.problems.append(place.problem(message, hint))
-
-        for place in resolved.places:
-            is_package = place.cls in PACKAGE_CLASSES and place.attribute == PACKAGE_ATTRIBUTE
-            if not is_package or (place.value not in sizes and place.value not in self.staged):
-                continue
-            try:
-                manifest = await self.read_manifest(place.value)
-            except Failed as error:
-                resolved.problems.append(place.problem(f"{place.attribute}: {error.message}", error.hint))
-                continue
-            chunks = set(manifest.chunks) - sizes.keys()
-            plan.contents = sorted({*plan.contents, *chunks})
-            if not chunks <= self.staged.keys():
-                message = f"{place.attribute}: the cluster does not have the wheels of {manifest.name}"
-                resolved.problems.append(place.problem(message, "try again"))
         resolved.problems += warn_about_secrets(resolved, file.sources)
         return resolved, plan
 
@@ -154,9 +158,10 @@ class ContentStore:
         return decode_manifest(await self.read(reference))
 
     async def commit(self, references: Sequence[str]) -> None:
-        """Write staged contents, each in a transaction of its own. Raises CoveyError, such as QuotaExceeded."""
+        """Move staged contents to the registry, each in its own transaction. Raises CoveyError, as QuotaExceeded."""
         try:
             for batch in self._split_writes(references):
+                self._postpone_expiry()
                 await asyncio.gather(*map(self._write, batch))
         except QuotaExceeded as error:
             message = "the registry's quota has no room for the new contents; the settings were not changed"
@@ -180,13 +185,16 @@ class ContentStore:
         """Return a copy of the changes for display, with each changed reference replaced by its content's text.
 
         A content that is binary or unreadable, or that exceeds what is left of `MAX_SHOWN_BYTES`, appears as its
-        reference and size instead. A deleted entry keeps its references.
+        reference and size instead. A deleted entry keeps its references. A package always appears as its versions.
         """
-        sizes = await self._read_sizes() | {reference: len(data) for reference, data in self.staged.items()}
+        sizes = (await self.take_inventory()).sizes
         shown = copy.deepcopy(list(changes))
         remaining = MAX_SHOWN_BYTES
         for change in shown:
-            if change.section != SECTION or change.action == "delete":
+            if change.section != SECTION:
+                continue
+            await self._show_packages(change)
+            if change.action == "delete":
                 continue
             places = [place for place in _changed_references(change) if place.value in sizes]
             needed = sum(sizes[place.value] for place in places)
@@ -200,6 +208,13 @@ class ContentStore:
                 summary = f"{place.value} ({sizes[place.value]} bytes)"
                 place.holder[place.attribute] = summary if text is None else text
         return shown
+
+    async def _show_packages(self, change: Change) -> None:
+        """Replace each reference of a manifest in a change by the versions in that package."""
+        for entry in (change.before, change.after):
+            for place in list_packages({change.name: entry}):
+                with suppress(CoveyError):
+                    place.holder[place.attribute] = describe_package(await self.read_manifest(place.value))
 
     async def read(self, reference: str) -> bytes:
         """Return a staged or stored content. Raises as `read_content`.
@@ -252,10 +267,7 @@ class ContentStore:
             Operation("put", SIZES_PREFIX + reference, len(data)),
         )
         await call_registry(self._bus, timeout=TRANSFER_TIMEOUT_SECONDS).txn(then=operations)
-
-    async def _read_sizes(self) -> dict[str, int]:
-        """Return the size of each stored content by its reference, which also shows which ones are stored."""
-        return (await read_stored(self._bus, SIZES_PREFIX)).values
+        self.staged.pop(reference, None)
 
 
 def _changed_references(change: Change) -> list[Place]:

@@ -159,7 +159,7 @@ def test_a_damaged_content_is_not_returned(node: HostedNode, monkeypatch: pytest
         apply(node, page("good"))
     with pytest.raises(Failed, match="does not match its digest"):
         node.call("resources", "content", reference=reference("good"))
-    assert (node.state / "home.page").read_text() == "good"  # The applying node still has the staged content.
+    assert not (node.state / "home.page").exists()
 
 
 def _encode_damaged(data: bytes, encode: Callable[[bytes], bytes] = base64.b64encode) -> bytes:

@@ -204,14 +204,7 @@ def test_a_turn_waits_for_a_content_on_a_slow_line(host, monkeypatch):
         await asyncio.sleep(20)
         return await read_content(bus, reference)
 
-    commit = content_store.ContentStore.commit
-
-    async def commit_as_another_node(self, references):
-        await commit(self, references)
-        self.staged.clear()
-
     monkeypatch.setattr(content_store, "read_content", read_slowly)
-    monkeypatch.setattr(content_store.ContentStore, "commit", commit_as_another_node)
     host.apply(resources=host.file("new", rollout={"timeout": "10s"}))
     host.assert_completes()
     assert host.motd.read_text() == "new"
