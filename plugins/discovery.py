@@ -7,7 +7,6 @@ first by package name. The others are marked as shadowed. The controllers in `YI
 import re
 import site
 import sys
-import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -52,8 +51,6 @@ class Candidate:
     value: str
     problem: str = ""
     shadowed: str = ""
-    checksum: int = 0
-    """Covers the package's files as they were installed, and so distinguishes two builds of one version."""
 
     @property
     def is_built_in(self) -> bool:
@@ -151,8 +148,7 @@ def _read_candidates() -> Iterator[Candidate]:
             unparsed.append(BrokenPackage(package, version, problem, may_have_plugins=True))
             continue
         seen.add(_normalize_package_name(package))
-        checksum = 0 if package == OWN_PACKAGE else _read_checksum(distribution)  # covey itself is never reloaded.
-        yield from (_make_candidate(entry, package, version, checksum) for entry in entries)
+        yield from (_make_candidate(entry, package, version) for entry in entries)
     broken = find_broken_packages()
     if broken:
         keep_pydantic_usable()  # A plugin may define a model before covey has defined one.
@@ -176,17 +172,7 @@ def _make_broken_candidate(package: BrokenPackage) -> Candidate:
     )
 
 
-def _read_checksum(distribution: Distribution) -> int:
-    """Return a checksum of the file hashes in a package's RECORD, or 0 if it has none.
-
-    Metadata and bytecode are left out, because they also depend on how the package was installed.
-    """
-    rows = _read_metadata_file(distribution, "RECORD").splitlines()
-    contents = sorted(row for row in rows if ".dist-info/" not in row and "__pycache__/" not in row)
-    return zlib.crc32("\n".join(contents).encode())
-
-
-def _make_candidate(entry: EntryPoint, package: str, version: str, checksum: int = 0) -> Candidate:
+def _make_candidate(entry: EntryPoint, package: str, version: str) -> Candidate:
     problem = ""
     if not NAME_PATTERN.fullmatch(entry.name):
         problem = f"name: {entry.name!r} is not a plugin name: letters, digits, '-' and '_', at most 64 of them"
@@ -199,7 +185,6 @@ def _make_candidate(entry: EntryPoint, package: str, version: str, checksum: int
         version=version,
         value=entry.value,
         problem=problem,
-        checksum=checksum,
     )
 
 

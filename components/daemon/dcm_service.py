@@ -101,6 +101,7 @@ async def main(
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     # Core components are never retired, and `processes` lists only the controllers that may still run.
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
+    daemon.runs.on_spawn = lambda process: plugins.code.note(host.find_plugins_of(process))
     controllers = ControllerProcesses(local_node, daemon, plugins)
     watcher = Watcher(local_node, daemon)
     outdated_nodes = OutdatedNodes(local_node, daemon)
@@ -180,6 +181,7 @@ def _create_plugin_list(manager: PluginManager, local_node: LocalNode) -> Plugin
     """Create the list of plugins, and have it reconfigured whenever the node's plugin settings change."""
     settings = local_node.settings
     plugins = PluginList(manager, settings.sections["controllers"], settings.sections["components"])
+    plugins.code.note(plugins.installed())
     plugins.blocked = settings.blocked
     plugins.middleware_offers = InstalledMiddleware(manager).offers
     plugins.middleware_in_use = settings.sections["middleware"]

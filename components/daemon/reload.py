@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from covey.bus.messages import Role
@@ -19,6 +20,8 @@ from covey.components.dcm.node import config_file
 from covey.components.dcm.node.cluster_controllers import ControllerEntries, with_cluster_controllers
 from covey.components.dcm.node.cluster_section import ListedNodeFinder, enrolment_only_settings
 from covey.components.dcm.node.crash_points import reach_step
+from covey.components.dcm.plugins.clashes import describe_clashes, describe_takeovers, refuse_takeovers
+from covey.components.dcm.plugins.requirements import describe_unmet_requirements
 from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, HOOKS, PluginList
 from covey.components.dcm.settings import DRAIN_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS, STOP_TIMEOUT_SECONDS
 from covey.components.interfaces.plugins import PluginChange, Reload, SettingChange
@@ -109,8 +112,8 @@ class ReloadHandlers:
 
         With `predict`, a plan imports the updated controllers in another process, and warns of what they would break.
         A setting with `enrolment_only` does not change the cluster that this node is in, and has a warning.
-        Raises InvalidFile, Refused if a change requires a restart, or Busy if running actions do not finish in time
-        and `force` is not set; nothing is applied in these cases.
+        Raises InvalidFile, Refused if a change requires a restart or another package would replace a plugin, or Busy
+        if running actions do not finish in time and `force` is not set; nothing is applied in these cases.
         """
         if plan:
             return await self._reread_file(plan=True, predict=predict)
@@ -173,12 +176,7 @@ class ReloadHandlers:
 
     async def _reread_file(self, *, plan: bool = False, force: bool = False, predict: bool = False) -> Reload:
         """Apply the changes in the node file and the installed plugins, or with `plan` only report them."""
-        file = getattr(self._settings.config, "file", None)
-        if file is None:
-            raise Refused("this node was not started from a file", "there is nothing to reload")
-        if file.exists() and not file.is_file():
-            # Reading a pipe could block forever.
-            raise Refused(f"{file} is no longer a regular file", "restore the file")
+        file = self._require_file()
         async with self._lock:
             previous = self._settings.config
             installed = await asyncio.to_thread(discovery.rescan)
@@ -190,7 +188,8 @@ class ReloadHandlers:
             entries = self._settings.cluster_controllers
             # Controller settings are also compared as they take effect, merged with those of the cluster.
             names = sorted({*names, *await self.changed_controller_settings(new, entries)})
-            changes = _Changes(names, _plugin_differences(self._plugins.installed(), installed))
+            warnings += await self._check_packages(installed, plan=plan)
+            changes = _Changes(names, await self._find_plugin_changes(installed))
             needs_restart = [name for name in names if not name.startswith(RELOADABLE_PREFIXES)]
             if needs_restart and not plan:
                 raise Refused(
@@ -242,6 +241,29 @@ class ReloadHandlers:
         ]
         labels = UNSET if new.node.labels == previous.node.labels else new.node.labels
         return Reload(str(file), applied, changed, plugins, actions, warnings, labels)
+
+    def _require_file(self) -> Path:
+        file: Path | None = getattr(self._settings.config, "file", None)
+        if file is None:
+            raise Refused("this node was not started from a file", "there is nothing to reload")
+        if file.exists() and not file.is_file():
+            # Reading a pipe could block forever.
+            raise Refused(f"{file} is no longer a regular file", "restore the file")
+        return file
+
+    async def _check_packages(self, installed: list[Candidate], *, plan: bool) -> list[str]:
+        """Return warnings of clashing names and unmet requirements. Raises Refused, except for a plan."""
+        known = self._plugins.installed()
+        if not plan:
+            refuse_takeovers(known, installed)
+        clashes = [f"reload is refused: {takeover}" for takeover in describe_takeovers(known, installed)]
+        unmet = await asyncio.to_thread(describe_unmet_requirements, installed)
+        return [*(clashes or describe_clashes(installed)), *unmet]
+
+    async def _find_plugin_changes(self, installed: list[Candidate]) -> dict[tuple[str, str], str]:
+        """Return how each plugin has changed, in its metadata or in its files and libraries."""
+        with_new_code = dict.fromkeys(await self._plugins.code.find_changed(installed), "updated")
+        return with_new_code | _plugin_differences(self._plugins.installed(), installed)
 
     def _find_outdated(self, changes: _Changes, installed: list[Candidate]) -> set[str]:
         """Return the changed plugins of which an inline node keeps running the code that it has imported. Blocks."""
@@ -330,6 +352,7 @@ class ReloadHandlers:
         if config.isolation == "inline":
             self._plugins.remember_imported()
         self._plugins.update(installed)
+        self._plugins.code.note(each for each in installed if (each.group, each.name) in changes.plugins)
         self._settings.cluster_controllers = entries
         self._settings.configure(config)
         self._rpc.on_reload()

@@ -190,6 +190,7 @@ class Health(Result, frozen=True):
     used: int | None = None
     linked: tuple[int, ...] = ()
     crash_loops: tuple[str, ...] = ()
+    requirement_findings: tuple[Finding, ...] = ()
     black_holes: tuple[BlackHole, ...] = ()
     faulty_links: tuple[LinkLoad, ...] = ()
     provider_findings: tuple[Finding, ...] = ()

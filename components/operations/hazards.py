@@ -209,7 +209,7 @@ async def guarding(
 async def relabelling(
     operation: Operation, if_safe: IfSafe, labels: dict[str, str], number: int | None
 ) -> AsyncIterator[None]:
-    """Check the hazards of a block that gives a node (None: the local one) these labels, and warn of its other effects."""
+    """Check the hazards of a block that gives a node (None: local) these labels, and warn of its other effects."""
     has_quorum = bool(await _wait_out_election(operation, number))
     if if_safe is None and not has_quorum:  # No service runs there that could lose its node.
         if_safe = False
@@ -225,7 +225,7 @@ async def relabelling(
 async def predict_labels(
     operation: Operation, labels: dict[str, str], number: int | None
 ) -> tuple[list[str], list[str]]:
-    """Return the hazards of new labels on a node (None: the local one), and their other effects on failover services."""
+    """Return the hazards of new labels on a node (None: local), and their other effects on failover services."""
     status = await operation.dcm().cluster_status()
     if not status.nodes:
         return [], []

@@ -235,6 +235,8 @@ FINDINGS: dict[str, str] = {
     "the node's class. `covey cluster drift` says whether it will be retried.",
     "doctor.plugin": "A plugin is not running on a node, has blocked its event loop, or has lost a task. Run "
     "`covey plugin why NAME` on that node for details.",
+    "doctor.requirement": "An installed library does not meet a requirement of covey or of a plugin. Running processes "
+    "keep the code that they have loaded, but may fail at their next start. Install a version that fits.",
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
     "doctor.delivery": "A response fails or lacks a file, so alerts may reach nobody. See `covey response show`.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",

@@ -112,14 +112,12 @@ def test_a_reload_gives_plugins_the_new_code_of_their_middleware(nodes: ClusterF
     (drop_ins / "middleware.yaml").write_text("middleware: [gate]")
     for reason in ("closed", "closed again"):
         module.write_text(module.read_text().replace("closed", reason))
-        (tmp_path / "covey_gate-1.2.dist-info" / "RECORD").write_text(reason)
         assert node.covey("reload").code == 0
         wait_for(node, slow="running")
         refused = node.covey("resource", "run", "Slow", "1", "Wait")
         assert reason in refused.err and "middleware Gate" in refused.err, refused.err
 
     module.write_text("def (")
-    (tmp_path / "covey_gate-1.2.dist-info" / "RECORD").write_text("broken")
     assert "nothing was changed" in node.covey("reload").err
     assert "closed again" in node.covey("resource", "run", "Slow", "1", "Wait").err
     assert not (tmp_path / "covey_slow" / "began").exists()

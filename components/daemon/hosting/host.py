@@ -16,11 +16,11 @@ from covey.components.dcm.plugins import dependencies
 from covey.components.dcm.plugins.declaration import Declaration, Inspection, contributions_of
 from covey.components.dcm.plugins.inspector import ThreadInspector, inspect_in_new_process
 from covey.components.dcm.plugins.loading import InspectionRequest, built_in_components
-from covey.components.dcm.plugins.status import PluginList, PluginReport
+from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList, PluginReport
 from covey.components.interfaces.cluster_file import Contributions
 from covey.errors import CoveyError, NotFound
 from covey.plugins import debugger
-from covey.plugins.discovery import Candidate
+from covey.plugins.discovery import CORE, Candidate
 from covey.plugins.hookspecs import Component
 
 from .demand import Prefixes, find_key, group_prefixes, wait_for_key
@@ -160,6 +160,22 @@ class ComponentHost:
             if declaration and function in declaration.offers:
                 return plugin
         return ""
+
+    def process_of(self, plugin: Candidate) -> str:
+        """Return the name of the process in which a plugin runs when it does, or "" if it has none."""
+        if plugin.group == CONTROLLERS:
+            return self._plugins.process_of(plugin.name)
+        if plugin.group != COMPONENTS:
+            return ""
+        if plugin.name in CORE:
+            return plugin.name
+        hosted = self.machine.plugins.get(plugin.name)
+        declaration = hosted.inspection.declaration if hosted else None
+        return declaration.name if declaration else ""
+
+    def find_plugins_of(self, process: str) -> list[Candidate]:
+        """Return the plugins that run in a process."""
+        return [plugin for plugin in self._plugins.installed() if self.process_of(plugin) == process]
 
     def ready_functions(self) -> Collection[str]:
         """Return the functions that the running components have reported as ready."""

@@ -12,10 +12,12 @@ from covey.bus.rpc.services.service import Request, verb
 from covey.components.dcm.definitions import BlockRecord
 from covey.components.dcm.lifecycle.driver import JOINED_STATES
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
+from covey.components.dcm.plugins.clashes import refuse_takeovers
 from covey.components.dcm.plugins.status import COMPONENTS, PluginList
 from covey.components.dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, PLUGIN_RESTART_WAIT_SECONDS
 from covey.components.interfaces.plugins import LogLevel, PluginRow, RestartedPlugin, UnblockedPlugin
 from covey.errors import NoService, NotFound, NotOnline, Refused, UsageError
+from covey.plugins import discovery
 from covey.plugins.log_handlers import Level
 from msgspec.structs import asdict, replace
 
@@ -99,6 +101,8 @@ class PluginHandlers:
         async with self._rpc.audited(request, "plugin_restart", plugin=name):
             async with self.lock:
                 self._require_restartable(name)
+                known = [plugin for plugin in self._plugins.installed() if plugin.name == name]
+                refuse_takeovers(known, await asyncio.to_thread(discovery.find_plugins))
                 async with self._controllers.drained(self._affected_controllers(name), force=force):
                     self._host.configure(restart=[name])
                     if controller := self._is_enabled_controller(name):

@@ -5,6 +5,7 @@ Processes survive a move between clusters, and some of them also a rejoin. Each 
 """
 
 import asyncio
+from collections.abc import Callable
 
 from covey.bus.rpc.timing.wakeups import Signal
 from covey.components.dcm.node.spawner import Spawner
@@ -24,6 +25,7 @@ class ComponentRuns:
 
     def __init__(self, spawner: Spawner) -> None:
         self.stop_extensions = StopExtensions()
+        self.on_spawn: Callable[[str], None] = lambda process: None
         self._spawner = spawner
         self._desired: dict[str, str] = {}  # by process: the boot id that it should run under
         self._reported: dict[str, str] = {}  # by process: the boot id that it last reported
@@ -43,6 +45,7 @@ class ComponentRuns:
         known = name in self._desired
         self._set_desired(name, boot_id)
         if not known:
+            self.on_spawn(name)
             try:
                 await self._spawner.start(name)
             except BaseException:

@@ -8,7 +8,6 @@ import base64
 import csv
 import hashlib
 import json
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.metadata import Distribution
@@ -17,10 +16,9 @@ from pathlib import Path
 
 import msgspec
 from covey.config.hints.broken_packages import read_name_and_version
-from covey.controllers.packages.platform import NODE_LIBRARIES
-from covey.plugins.discovery import OWN_PACKAGE
+from covey.plugins.discovery import OWN_PACKAGE, Candidate
 
-from .requirements import follow_requirements
+from .requirements import find_closure
 
 DIGEST_LENGTH = 16
 """Hexadecimal digits of a digest."""
@@ -60,10 +58,9 @@ _hashed: dict[str, tuple[str, str, list[str]]] = {}
 """The last stamp of each package's files, with its result of `_hash_package`. Hashing pandas takes a second."""
 
 
-def read_code(package: str, directory: str = "") -> Code:
-    """Return the code that is on disk now. `directory` comes before the node's own packages. Blocks."""
-    path = [directory, *sys.path] if directory else sys.path
-    closure = follow_requirements(package, path, (OWN_PACKAGE, *NODE_LIBRARIES))
+def read_code(plugin: Candidate) -> Code:
+    """Return the code that is on disk now. Blocks."""
+    closure = find_closure(plugin)
     packages = dict.fromkeys(closure.missing, PackageCode())
     altered: list[str] = []
     for name, distribution in closure.found.items():

@@ -4,13 +4,14 @@ pip and uv check requirements only while they install, and a later installation 
 """
 
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import Distribution, distributions
 from typing import TYPE_CHECKING
 
 from covey.config.hints.broken_packages import read_name_and_version
-from covey.plugins.discovery import OWN_PACKAGE
+from covey.controllers.packages.platform import NODE_LIBRARIES
+from covey.plugins.discovery import OWN_PACKAGE, Candidate
 
 if TYPE_CHECKING:
     from packaging.requirements import Requirement
@@ -25,7 +26,7 @@ class Closure:
     unmet: list[str] = field(default_factory=list)
 
 
-def follow_requirements(package: str, path: Sequence[str], provided: Collection[str] = ()) -> Closure:
+def _follow_requirements(package: str, path: Sequence[str], provided: Collection[str] = ()) -> Closure:
     """Return the closure of a package on an import path. Blocks.
 
     The packages in `provided` must meet what is required of them, but are not part of it.
@@ -59,9 +60,29 @@ def follow_requirements(package: str, path: Sequence[str], provided: Collection[
     return closure
 
 
+def has_own_code(plugin: Candidate) -> bool:
+    """Return whether a plugin has code that can run and that covey's version does not identify."""
+    return not (plugin.is_built_in or plugin.shadowed or plugin.problem)
+
+
+def find_closure(plugin: Candidate) -> Closure:
+    """Return a plugin's package and libraries, without covey and the libraries that it gets from the node. Blocks."""
+    return _follow_requirements(plugin.package, sys.path, (OWN_PACKAGE, *NODE_LIBRARIES))
+
+
+def describe_unmet_requirements(plugins: Iterable[Candidate]) -> list[str]:
+    """Return a sentence for each unmet requirement of these plugins. Blocks."""
+    sentences = [
+        f"the plugin {plugin.name} may fail when it starts: {unmet}"
+        for plugin in filter(has_own_code, plugins)
+        for unmet in find_closure(plugin).unmet
+    ]
+    return list(dict.fromkeys(sentences))
+
+
 def find_own_unmet_requirements() -> list[str]:
     """Return the unmet requirements of covey itself. Blocks."""
-    return follow_requirements(OWN_PACKAGE, sys.path).unmet
+    return _follow_requirements(OWN_PACKAGE, sys.path).unmet
 
 
 def _find_distribution(name: str, path: Sequence[str]) -> Distribution | None:

@@ -16,6 +16,8 @@ from covey.plugins.discovery import CORE, Candidate
 from covey.plugins.manager import PluginManager, PluginStatus
 from covey.plugins.middleware import Offer
 
+from .loaded_code import LoadedCode
+
 COMPONENTS = "covey.components"
 CONTROLLERS = "covey.controllers"
 HOOKS = "covey"
@@ -55,6 +57,7 @@ class PluginList:
         """The names in the node file."""
         self.expected: Sequence[tuple[str, str]] = ()
         """The group and the name of each plugin that the node file has settings for."""
+        self.code = LoadedCode()
         self._imported: dict[tuple[str, str], str] = {}  # Versions, by group and name.
         self._built_in = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.is_built_in}
         self.configure(settings, components)
@@ -68,6 +71,7 @@ class PluginList:
         for plugin in self.installed():
             if plugin.value.partition(":")[0] in sys.modules and not (plugin.is_built_in or plugin.shadowed):
                 self._imported.setdefault((plugin.group, plugin.name), plugin.version)
+                self.code.keep_imported(plugin)
 
     def version_in_use(self, plugin: Candidate | PluginStatus) -> str:
         """Return the version whose code runs. It is the installed one, unless another has been imported."""

@@ -5,6 +5,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal
 
 import msgspec
+from covey.components.dcm.plugins.installed_code import PackageCode
 from covey.config.fields.quantities import format_seconds
 from covey.config.hints.suggestions import format_some
 
@@ -39,6 +40,7 @@ class DriftReport(msgspec.Struct, frozen=True):
 
     `plugins` maps third-party plugins to their versions. `secrets` has a proof of each shared secret, for the caller's
     nonce; it allows guessing, so it must reach only components. `exposed_keys` has paths, only for `doctor`.
+    `code` has the packages that each plugin has loaded, and is empty for a node of 0.10.0.
     """
 
     version: str
@@ -48,40 +50,67 @@ class DriftReport(msgspec.Struct, frozen=True):
     differences: tuple[Difference, ...] = ()
     corrected: tuple[Correction, ...] = ()
     exposed_keys: tuple[str, ...] = ()
+    code: dict[str, dict[str, PackageCode]] = {}
 
 
 def compare_reports(reports: Mapping[int, DriftReport], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:
     """Yield what each node has found, and where it deviates from the value that most nodes have."""
     for number, report in reports.items():
         yield from ((number, difference) for difference in report.differences)
-
-    def deviations[Value: Hashable](values: Mapping[int, Value]) -> Iterator[tuple[int, Value, Value, str]]:
-        """Yield each deviating node, its value, the most common value, and the nodes that have that."""
-        for usual, _ in Counter(values.values()).most_common(1):  # This runs once, or not at all without values.
-            others = enumerate_some(names[number] for number, value in values.items() if value == usual)
-            yield from ((number, value, usual, others) for number, value in values.items() if value != usual)
-
-    for number, version, usual, others in deviations({number: each.version for number, each in reports.items()}):
+    versions = {number: each.version for number, each in reports.items()}
+    for number, version, usual, others in _find_deviations(versions, names):
         yield number, Difference("version", f"covey is {version}, but {usual} on {others}", "finish the upgrade")
     intervals = {number: format_seconds(each.liveness_interval) for number, each in reports.items()}
-    for number, interval, usual, others in deviations(intervals):
+    for number, interval, usual, others in _find_deviations(intervals, names):
         message = f"liveness.interval is {interval}, but {usual} on {others}"
         yield number, Difference("liveness", message, "use one value in all node files, and restart the node")
     # All nodes were given one nonce, so equal secrets have equal proofs.
     proofs = {number: each.secrets for number, each in reports.items() if each.secrets}
-    for number, own, theirs, others in deviations(proofs):
+    for number, own, theirs, others in _find_deviations(proofs, names):
         consequence = "a rotation is not finished" if own & theirs else "they have no secret in common"
         message = f"the secret file differs from that of {others}: {consequence}"
         yield number, Difference("secret", message, "copy the same file to every node")
     for plugin in sorted({plugin for report in reports.values() for plugin in report.plugins}):
         versions = {number: each.plugins[plugin] for number, each in reports.items() if plugin in each.plugins}
         hint = "install the same version on every node, and run `covey reload` there"
-        for number, version, usual, others in deviations(versions):
+        for number, version, usual, others in _find_deviations(versions, names):
             message = f"the plugin {plugin} is {version}, but {usual} on {others}"
             yield number, Difference("plugin", message, hint, plugin)
         message = f"the plugin {plugin} is not installed, but is on {enumerate_some(names[each] for each in versions)}"
         for number in sorted(reports.keys() - versions.keys()):
             yield number, Difference("missing_plugin", message, hint, plugin)
+        # Another version of the plugin has been reported, and explains its other files and libraries.
+        for version in sorted(set(versions.values())):
+            alike = [number for number in versions if versions[number] == version]
+            yield from _compare_code(plugin, {number: reports[number].code.get(plugin, {}) for number in alike}, names)
+
+
+def _compare_code(
+    plugin: str, code: Mapping[int, Mapping[str, PackageCode]], names: Mapping[int, str]
+) -> Iterator[tuple[int, Difference]]:
+    """Compare the packages of one version of a plugin. A library that only some platforms need is no difference."""
+    for package in sorted({package for packages in code.values() for package in packages}):
+        copies = {number: packages[package] for number, packages in code.items() if package in packages}
+        hint = f"install the same {package} on every node, and run `covey reload --node all`"
+        versions = {number: copy.version or "missing" for number, copy in copies.items()}
+        for number, version, usual, others in _find_deviations(versions, names):
+            message = f"the library {package} of the plugin {plugin} is {version}, but {usual} on {others}"
+            yield number, Difference("plugin", message, hint, plugin)
+        # Wheels for different platforms have different files.
+        for build in sorted({(copy.version, copy.tags) for copy in copies.values()}):
+            digests = {number: copy.digest for number, copy in copies.items() if (copy.version, copy.tags) == build}
+            for number, _, _, others in _find_deviations(digests, names):
+                message = f"the plugin {plugin} runs other code than on {others}: the files of {package} differ"
+                yield number, Difference("plugin", f"{message}, although the version is the same", hint, plugin)
+
+
+def _find_deviations[Value: Hashable](
+    values: Mapping[int, Value], names: Mapping[int, str]
+) -> Iterator[tuple[int, Value, Value, str]]:
+    """Yield each deviating node, its value, the most common value, and the nodes that have that."""
+    for usual, _ in Counter(values.values()).most_common(1):  # This runs once, or not at all without values.
+        others = enumerate_some(names[number] for number, value in values.items() if value == usual)
+        yield from ((number, value, usual, others) for number, value in values.items() if value != usual)
 
 
 def compare_servers(entries: Mapping[str, int | None], servers: Mapping[int, str]) -> Iterator[Difference]:

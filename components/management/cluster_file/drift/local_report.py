@@ -72,6 +72,7 @@ class LocalReporter:
             tuple(differences),
             tuple(corrected),
             await find_exposed_keys(self._local_node.bus) if resources == "last_discovery" else (),
+            {each.name: (await self._plugins.code.running(each)).packages for each in self._third_party()},
         )
 
     def _third_party(self) -> list[Candidate]:

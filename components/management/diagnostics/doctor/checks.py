@@ -454,6 +454,7 @@ def _check_hosts(survey: Survey) -> Iterator[Finding]:
         yield from check_file_limit(health.number or None, health.name, health.open_files)
         yield from health.unit_findings
         yield from health.provider_findings
+        yield from health.requirement_findings
         for name, reason in sorted(health.crashed.items()):
             message = f"{name} on {health.name} crashed: {reason}"
             yield Finding("doctor.crash", "warning", health.number, message, CRASH_HINT)

@@ -37,6 +37,7 @@ from .groups import check_group_limits
 from .node_names import check_node_names
 from .providers import check_providers
 from .queues import check_dispatcher
+from .requirements import check_requirements
 from .settings_limits import check_settings_limits
 
 FUNCTION_PREFIX = "doctor."
@@ -303,6 +304,9 @@ class DoctorHandlers:
             open_files=probes.open_files_limit(),
             unit_findings=await asyncio.to_thread(systemd_unit.check_own_unit, health.number or None, health.name),
             provider_findings=await check_providers(local_node.bus, health.number or None, health.name),
+            requirement_findings=await asyncio.to_thread(
+                check_requirements, self._plugins.installed(), health.number or None, health.name
+            ),
             crashed=dict(self._daemon.crashed),
         )
 
