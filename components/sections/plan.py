@@ -32,7 +32,7 @@ MAX_AUDITED_CHANGES = 100
 
 
 class PlannedClass(msgspec.Struct, frozen=True):
-    """A resource class as it will be once the file's `controllers` section is in effect.
+    """A resource class as it will be once the file's controller settings and plugins are in effect.
 
     `description` has the form that the method `resources.class` returns. `nodes` names the nodes that are known to get
     the class, and `keys` has the keys of its resources, or is None if only a discovery can tell. `unreadable` says why
@@ -53,11 +53,21 @@ class PlannedClass(msgspec.Struct, frozen=True):
         return [key_text(key) for key in self.keys or ()]
 
 
+class PlannedPlugin(msgspec.Struct, frozen=True):
+    """The shipped plugin `name` as its `declaration` will have it on some `nodes`, with its classes' descriptions."""
+
+    declaration: str
+    name: str
+    nodes: tuple[str, ...]
+    has_controller: bool
+    classes: list[dict[str, Any]]
+
+
 class ClusterFile(msgspec.Struct, frozen=True):
     """A file to apply. With `prune`, its owner's objects that a section of the file omits are to be deleted.
 
-    `role` is that of the caller. `classes` has the classes of the controllers whose settings the file changes, and
-    `removed_classes` names those that they will no longer have. `binds_effects` means that the caller confirms
+    `role` is that of the caller. `classes` has the classes of the controllers whose settings or code the file changes,
+    and `removed_classes` names those that they will no longer have. `binds_effects` means that the caller confirms
     interruptions, so the transaction must also compare what the effects depend on.
     """
 
@@ -95,6 +105,8 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """Whether the listed entries get the file's owner, or lose theirs, even if they belong to another."""
     is_single_command: bool = False
     """Whether a command for one section applies the file, such as `covey failover define`."""
+    plugins: list[PlannedPlugin] = []
+    """All shipped plugins after this apply, whether it changes them or not."""
 
     @property
     def is_whole_rollback(self) -> bool:

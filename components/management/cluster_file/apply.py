@@ -1,8 +1,9 @@
 """Applies a cluster file, or an earlier version of the settings.
 
 1. Parse: find the sections that the file has.
-2. Plan: the planner of each section validates it and plans its part, and `ownership.py` adds the owners. This is the
-   last step with `plan`, or if the plan has something that the caller wants to `ask` the user about.
+2. Plan: `shipping/` describes the new code of plugins, the planner of each section validates it and plans its part,
+   and `ownership.py` adds the owners. This is the last step with `plan`, or if the plan has something that the caller
+   wants to `ask` the user about.
 3. Confirm: check that the caller may make these changes, and that they are those that the user has confirmed.
 4. Commit: write the parts as one transaction, together with a version of the history. The transaction compares what
    the planners read, and if that has changed, the file is planned again.
@@ -66,6 +67,7 @@ from .ownership import plan_owners
 from .planners import SectionPlanners, not_running_error
 from .rollback import ROLLBACK_COMMAND, Rollback, find_previous_version
 from .service_prerequisites import plan_prerequisites
+from .shipping.stage import Shipping
 
 if TYPE_CHECKING:
     from covey.config.cluster_file import Outline
@@ -96,13 +98,19 @@ class ClusterFileHandlers:
     """Applies, rolls back and dumps the cluster's settings."""
 
     def __init__(
-        self, rpc: RpcContext, planners: SectionPlanners, history: SettingsHistory, collector: ContentCollector
+        self,
+        rpc: RpcContext,
+        planners: SectionPlanners,
+        history: SettingsHistory,
+        collector: ContentCollector,
+        shipping: Shipping,
     ) -> None:
         self._rpc = rpc
         self._bus = rpc.local_node.bus
         self._planners = planners
         self._history = history
         self._collector = collector
+        self._shipping = shipping
         self._apply_lock = asyncio.Lock()
 
     @verb(Role.OPERATOR)
@@ -382,7 +390,11 @@ class ClusterFileHandlers:
         hidden = self._planners.hidden_sections()
         combined = Plan(outline.findings, owner=file.owner)
         combined.warnings += [f"{message}; the plugin must rename it" for message in hidden.values()]
-        for planner in planners:
+        shipment = await self._shipping.plan(file, present)
+        combined.merge(shipment.plan)
+        file = msgspec.structs.replace(file, plugins=shipment.planned)
+        # Without a refused plugin, each use of its classes and options would be reported too.
+        for planner in () if shipment.plan.findings else planners:
             if set(present).isdisjoint(planner.sections):
                 continue
             file = msgspec.structs.replace(
@@ -397,6 +409,7 @@ class ClusterFileHandlers:
             except NoService:
                 raise not_running_error(planner.sections[0]) from None
         if not any(finding.severity == "error" for finding in combined.findings):
+            combined.findings += await self._shipping.check_uses(file, combined, shipment)
             combined.findings += await check_failover_services(self._bus, file, combined)
             combined.findings += await check_declared_units(self._bus, file, combined)
             combined.warnings += await warn_of_refused_actions(self._bus, combined)

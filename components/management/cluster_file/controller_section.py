@@ -15,8 +15,9 @@ from covey.components.interfaces.cluster_file import Change, Effect
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.records import failover
 from covey.components.sections.plan import GUARDS, ClusterFile, Plan, PlannedClass
-from covey.components.sections.section import Section, SectionPlanner, locate_problems
+from covey.components.sections.section import Section, SectionPlanner, StoredSections, locate_problems
 from covey.components.sections.service import read_stored
+from covey.config.cluster_file import Sections
 from covey.config.hints.suggestions import format_some
 from covey.config.loading.error_messages import suggestion_hint
 from covey.config.loading.findings import Finding, Problem, quoted
@@ -51,14 +52,11 @@ class ControllerPlanner(SectionPlanner):
 
     async def plan(self, file: ClusterFile) -> Plan:
         current = await self.read()
-        folder, stored = self._local_node.settings.sections["folder"], current.stored[SECTION].values
-        parsed = await asyncio.to_thread(
-            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored)
-        )
+        parsed = await self._parse(file, current)
         after, plan = current.updated(parsed, file), Plan()
         current.plan_changes(plan, parsed, after)
         changes = plan.changes
-        problems = list(self._uninstalled_controllers(changes))
+        problems = list(self._uninstalled_controllers(file, changes))
         if changes and not problems and not any(finding.severity == "error" for finding in parsed.findings(())):
             problems = await self._check_with_nodes(file, changes, plan)
         plan.findings += await asyncio.to_thread(parsed.findings, problems)
@@ -66,6 +64,18 @@ class ControllerPlanner(SectionPlanner):
         if changes and is_valid and file.role >= Role.ADMIN:  # The nodes read the files that the options name.
             plan.effects += await self._find_pending_restarts(after[SECTION])
         return plan
+
+    async def read_entries(self, file: ClusterFile, plan: Plan) -> tuple[ControllerEntries, ControllerEntries]:
+        """Return the section as it is, and as a file would leave it. The plan then fails if it changes meanwhile."""
+        current = await self.read()
+        plan.compare[self._section.guard] = current.guard_revision
+        return current.stored[SECTION].values, current.updated(await self._parse(file, current), file)[SECTION]
+
+    async def _parse(self, file: ClusterFile, current: StoredSections) -> Sections:
+        folder, stored = self._local_node.settings.sections["folder"], current.stored[SECTION].values
+        return await asyncio.to_thread(
+            lambda: read_section(file.text, file.name, folder, known_options(PluginManager()), stored)
+        )
 
     async def applied(self, changes: list[Change]) -> list[str]:
         """Wait until the online nodes run the new settings, and report those that do not."""
@@ -84,9 +94,9 @@ class ControllerPlanner(SectionPlanner):
                 nodes_by_warning.setdefault(warning, []).append(node)
         return [f"on {format_some(nodes)}: {warning}" for warning, nodes in nodes_by_warning.items()]
 
-    def _uninstalled_controllers(self, changes: list[Change]) -> Iterator[Problem]:
+    def _uninstalled_controllers(self, file: ClusterFile, changes: list[Change]) -> Iterator[Problem]:
         """Only a node that has the controller can tell which of its options are secret."""
-        installed = self._plugins.controller_names()
+        installed = [*self._plugins.controller_names(), *(each.name for each in file.plugins if each.has_controller)]
         for change in changes:
             if change.action != "delete" and change.name not in installed:
                 message = f"no controller {quoted(change.name)} is installed on this node"
@@ -99,7 +109,8 @@ class ControllerPlanner(SectionPlanner):
             plan.warnings.append("the controller settings were not tried on the nodes, which needs the role admin")
             plan.has_untried_controllers = True
             return []
-        entries = {change.name: change.after or {} for change in changes}
+        shipped = {plugin.name for plugin in file.plugins}  # `shipping/` has tried these with their declared code.
+        entries = {change.name: change.after or {} for change in changes if change.name not in shipped}
         problems = []
         current_classes: set[str] = set()
         for name, trials in (await self._run_trials(file, entries, plan)).items():

@@ -17,6 +17,8 @@ from .history.recorder import SettingsHistory
 from .hold import HoldHandlers
 from .network_sections import NetworkSections
 from .planners import SectionPlanners
+from .shipping.stage import Shipping
+from .shipping.trials import PackageTrialHandlers
 
 
 @hookimpl
@@ -30,9 +32,9 @@ def extend_dcm(host: DcmHost) -> None:
     planners = SectionPlanners(rpc, host.components, controllers, networks, applications)
     history = SettingsHistory(local_node, planners.read_settings)
     collector = ContentCollector(local_node, history)
-    files = ClusterFileHandlers(rpc, planners, history, collector)
+    files = ClusterFileHandlers(rpc, planners, history, collector, Shipping(local_node, controllers))
     drift = DriftHandlers(local_node, LocalReporter(local_node, host.enrolment, plugins), host.status.other_clusters)
-    host.handlers += [applications, settings, files, drift]
+    host.handlers += [applications, settings, files, drift, PackageTrialHandlers(local_node)]
     host.handlers += [HoldHandlers(rpc, files, history), HistoryHandlers(rpc, history)]
     host.tasks += [partial(history.run, daemon), partial(collector.run, daemon), settings.follow_cluster]
     host.networks.commit = history.commit

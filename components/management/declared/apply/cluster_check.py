@@ -68,13 +68,20 @@ async def check_against_cluster(apply: Apply, changed: Entries) -> list[Problem]
 
 
 async def _fetch_versions(apply: Apply, cls: str) -> list[ClassVersion]:
-    """Return the versions of a class as they will be once the file's controller settings apply."""
+    """Return the versions of a class as they will be once the file's controller settings and plugins apply."""
+    shipped = [
+        ClassVersion(from_wire(description), set(plugin.nodes))
+        for plugin in apply.file.plugins
+        for description in plugin.classes
+        if description["name"] == cls
+    ]
     if planned := apply.file.classes.get(cls):
-        return [ClassVersion(from_wire(planned.description), set(apply.nodes))]
-    return [
+        return shipped or [ClassVersion(from_wire(planned.description), set(apply.nodes))]
+    running = [
         ClassVersion(description, {name for name, number in apply.nodes.items() if number in numbers})
         for description, numbers in await apply.variants.fetch_variants(cls)
     ]
+    return running or shipped
 
 
 async def _explain_missing_classes(apply: Apply, problems: list[Problem]) -> list[Problem]:

@@ -80,6 +80,21 @@ def find_problems(
         yield from _check_resources(name, declaration, versions, nodes, owners)
 
 
+def find_misfits(
+    name: str, declaration: Declaration, classes: Mapping[str, Sequence[ClassVersion]], nodes: Sequence[str]
+) -> Iterator[tuple[str, Problem]]:
+    """Yield each error that new versions of some classes find in a stored declaration, together with that class."""
+    if versions := classes.get(declaration.cls):
+        for problem in _check_resources(name, declaration, versions, nodes, owners={}):
+            yield declaration.cls, problem
+    for index, trigger in enumerate(declaration.on_change):
+        try:
+            for version in classes.get(trigger.cls, ()):
+                _check_trigger(trigger, version.description)
+        except CoveyError as error:
+            yield trigger.cls, problem_at((name, "on_change", index), error.message, error.hint)
+
+
 def _warn_of_short_timeout(name: str, declaration: Declaration, versions: Sequence[ClassVersion]) -> Iterator[Problem]:
     """Warn if a rollout's `timeout` is shorter than the class's `settle`, the time that a change may take to appear.
 

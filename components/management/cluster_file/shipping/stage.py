@@ -1,0 +1,42 @@
+"""The two places at which an apply deals with shipped plugins: before its sections are planned, and afterwards."""
+
+from collections.abc import Collection
+
+from covey.components.dcm.node.state import LocalNode
+from covey.components.management.cluster_file.controller_section import ControllerPlanner
+from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
+from covey.components.sections.plan import ClusterFile, Plan
+from covey.components.sections.section import locate_problems
+from covey.components.sections.service import revision_of
+from covey.config.loading.findings import Finding
+
+from .declared_plugins import read_plugins
+from .planner import PluginPlanner, RecentTrials, Shipment
+from .uses import UseCheck
+
+
+class Shipping:
+    """Plans the shipped plugins of each file that this node applies."""
+
+    def __init__(self, local_node: LocalNode, controllers: ControllerPlanner) -> None:
+        self._local_node = local_node
+        self._controllers = controllers
+        self._recent: RecentTrials = {}
+
+    async def plan(self, file: ClusterFile, sections: Collection[str]) -> Shipment:
+        """Return the plugins of a file that has these sections. Raises Denied."""
+        bus = self._local_node.bus
+        labels = {node.name: node.labels for node in self._local_node.nodes.values()}
+        guard = await revision_of(bus, GUARD_KEY)
+        declared = await read_plugins(bus, file, labels, has_section=SECTION in sections)
+        if not (declared.before or declared.changed):
+            return Shipment()
+        shipment = await PluginPlanner(self._local_node, self._controllers, self._recent, file).plan(declared)
+        shipment.plan.compare[GUARD_KEY] = guard
+        return shipment
+
+    async def check_uses(self, file: ClusterFile, plan: Plan, shipment: Shipment) -> list[Finding]:
+        """Return the errors that the plugins cause in the valid plan of a whole file, and add the warnings to it."""
+        if not plan.changes or not (shipment.before or shipment.after):
+            return []
+        return await locate_problems(file, await UseCheck(self._local_node, plan, shipment).run())
