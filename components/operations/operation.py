@@ -126,6 +126,12 @@ class Operation(ABC):
         if self.timer is not None:
             self.timer.reschedule(self.end)
 
+    def extend_timeout(self, seconds: float) -> None:
+        """Add to the default timeout. An explicit one stays."""
+        if seconds and self.timer is not None and not self._has_explicit_timeout:
+            self.end = self._now() + self.remaining_seconds + seconds
+            self.timer.reschedule(self.end)
+
     @contextmanager
     def pausing_timeout(self) -> Iterator[None]:
         """Leave a block of local work, which makes no calls, out of the default timeout. An explicit one stays."""

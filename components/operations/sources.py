@@ -20,7 +20,7 @@ from covey.components.records.declarations import (
     list_places,
 )
 from covey.controllers.schema.classes import STRUCTURED, ClassDescription
-from covey.controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, content_reference
+from covey.controllers.schema.content import MAX_CONTENT_BYTES, MAX_STAGED_BYTES, SECONDS_PER_CONTENT, content_reference
 from covey.errors import Failed, ResourceNotFound, TooLarge
 
 from .operation import Operation
@@ -72,6 +72,7 @@ class Sources:
         await self._build_packages(operation, classes)
         if not await run_detached(lambda: self.read(classes), "sources"):
             return {}
+        operation.extend_timeout(SECONDS_PER_CONTENT * len(self._packages))
         known = self.contents | self._packages
         missing = await operation.resources().content_missing(references=list(known))
         contents = [known[reference] for reference in missing]

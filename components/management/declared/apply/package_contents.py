@@ -10,7 +10,6 @@ from covey.components.management.declared.store.packages import (
     KEPT_VERSIONS,
     MAX_DECLARED_BYTES,
     MAX_KEPT_BYTES,
-    is_package,
     list_packages,
 )
 from covey.components.records.declarations import Place
@@ -27,12 +26,11 @@ MAX_FREE_QUOTA_SHARE = 3 / 4
 """The part of the registry's free quota that the wheels of one apply may take. The rest is left to the users' keys."""
 
 
-async def plan_wheels(apply: Apply, contents: ContentStore, places: Sequence[Place]) -> list[Problem]:
+async def plan_wheels(apply: Apply, contents: ContentStore, packages: Sequence[Place]) -> list[Problem]:
     """Add the new chunks to the plan's contents, and return the problems of the packages.
 
-    `places` has the contents of the changed entries. The plan already compares the key that a collection rewrites.
+    `packages` has those of the changed entries. The plan already compares the key that a collection rewrites.
     """
-    packages = [place for place in places if is_package(place)]
     if not packages:
         return []
     inventory = await contents.take_inventory()

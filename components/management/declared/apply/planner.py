@@ -104,7 +104,7 @@ class Planner:
         )
         changed = {change.name: after[change.name] for change in plan.changes if change.after}
         problems = self._find_disputes(plan.changes, file.classes)
-        problems += await plan_wheels(apply, self._contents, resolved.places)
+        problems += await plan_wheels(apply, self._contents, resolved.packages)
         problems += await check_against_cluster(apply, changed)
         problems += warn_of_unmatched(apply.after, revised, apply.labels)
         problems = with_near_misses(problems, changed, after, {**self._contents.staged, **resolved.texts})

@@ -36,6 +36,8 @@ class Resolved:
     entries: dict[str, Any]
     texts: dict[str, bytes] = field(default_factory=dict)
     places: list[Place] = field(default_factory=list)
+    packages: list[Place] = field(default_factory=list)
+    """Those of the `places` whose content is a package's manifest."""
     problems: list[Problem] = field(default_factory=list)
 
 
@@ -71,6 +73,7 @@ def resolve_contents(
         place.holder[place.attribute] = given.reference or content_reference(b"")
     # Only the contents of changed entries need to be staged and checked.
     result.places = [place for place in result.places if result.entries[place.name] != stored.get(place.name)]
+    result.packages = [place for place in result.places if place.has_package(classes.get(place.cls))]
     return result
 
 

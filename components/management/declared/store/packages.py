@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from covey.components.records.declarations import Place, list_places
-from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES, Manifest
+from covey.controllers.packages.manifest import Manifest
 from covey.controllers.schema.content import REFERENCE_PREFIX, is_content_reference
 
 MAX_DECLARED_BYTES = 256 * 1024 * 1024
@@ -31,14 +31,9 @@ class PackageVersion(NamedTuple):
     manifests: frozenset[str]
 
 
-def is_package(place: Place) -> bool:
-    """Return whether a place has the reference of a manifest."""
-    return place.cls in PACKAGE_CLASSES and place.attribute == PACKAGE_ATTRIBUTE and is_content_reference(place.value)
-
-
 def list_packages(entries: Mapping[str, Any]) -> list[Place]:
     """Return the places of some entries that have the reference of a manifest."""
-    return [place for place in list_places(entries) if is_package(place)]
+    return [place for place in list_places(entries) if place.may_have_package and is_content_reference(place.value)]
 
 
 def list_versions(entries: Mapping[str, Any]) -> list[PackageVersion]:

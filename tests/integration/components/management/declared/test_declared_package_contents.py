@@ -13,6 +13,7 @@ from covey.components.management.cluster_file.history import contents
 from covey.components.management.declared.apply import package_contents
 from covey.components.management.declared.store import packages
 from covey.components.management.declared.store.content_store import SIZES_PREFIX, ContentStore
+from covey.components.records.declarations import Place
 from covey.controllers.packages.manifest import Manifest, split_wheel
 from covey.controllers.schema.content import MAX_CONTENT_BYTES, content_reference
 from covey.errors import Failed, InvalidFile
@@ -87,8 +88,8 @@ def pages(tmp_path, monkeypatch):
 @pytest.fixture
 def site(pages, cluster, monkeypatch):
     monkeypatch.setattr(contents, "COLLECTION_SECONDS", 5.0)
-    monkeypatch.setattr(packages, "PACKAGE_CLASSES", ("Page",))
-    monkeypatch.setattr(packages, "PACKAGE_ATTRIBUTE", "Body")
+    monkeypatch.setattr(Place, "may_have_package", property(lambda place: place.attribute == "Body"))
+    monkeypatch.setattr(Place, "has_package", lambda place, _: place.may_have_package)
     node = cluster(controllers={"pages": {}})[1]
     node.clock.advance("1s")
     return Site(node)
