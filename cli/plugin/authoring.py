@@ -47,7 +47,7 @@ def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"]
     or adds a class if controller NAME exists. Existing content is never overwritten, except that --scope cluster
     raises the description's format to 5.
     """
-    from covey.controllers.kit import component_scaffold, middleware_scaffold, scaffold
+    from covey.controllers.kit import component_scaffold, middleware_scaffold, scaffold, templates
 
     if kind != "controller":
         if cls is not None:
@@ -69,7 +69,12 @@ def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"]
         lines: list[Block] = [f"created {path}" for path in created]
         lines += [f"changed {path}" for path in changed]
         lines.append(f"next: {change_directory}covey plugin test")
-        lines.append(f"to install it, {install_hint(str(plan.directory.absolute()))}")
+        if kind == "middleware":  # It runs in other processes than its own, so the cluster cannot ship it.
+            lines.append(f"to install it, {install_hint(str(plan.directory.absolute()))}")
+        else:
+            source = "." if plan.directory == Path() else f"./{plan.directory}"
+            lines.append("to ship it, run `covey cluster apply FILE` on a file in this directory that has:")
+            lines += templates.render_declaration(name, source).splitlines()
         return lines
 
     return print_local_result(data, render)

@@ -21,16 +21,15 @@ $package = ["py.typed"]""",
 README = """\
 # covey-$name
 
-A component for covey. It runs on every node where it is installed.
+A component for covey. It runs on every node that has it.
 
     covey plugin test    # run the tests on in-process nodes
     covey plugin dev     # run it on a throwaway node, and restart it on save
 
-$installation
+$shipping
 
-Then load and call it:
+Then call it:
 
-    covey reload
     covey call $name greet name=world
 
 Its options go in the node file:

@@ -10,7 +10,7 @@ from covey.errors import Refused, UsageError
 from covey.plugins.discovery import RESERVED, RESERVED_PREFIXES, find_plugins
 
 from .scaffold import Plan
-from .templates import INSTALLATION
+from .templates import INSTALLATION, render_shipping
 
 
 def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -> Plan:
@@ -34,7 +34,8 @@ def plan_package(parent: Path, kind: str, name: str, files: Mapping[str, str]) -
         raise Refused(f"{directory} already exists; nothing was written", "choose another name")
     package = f"covey_{module}"
     title = module.title().replace("_", "")
-    values = {"name": name, "title": title, "module": module, "package": package, "installation": INSTALLATION}
+    values = {"name": name, "title": title, "module": module, "package": package}
+    values |= {"installation": INSTALLATION, "shipping": render_shipping(name)}
     texts = {
         directory / Template(path).substitute(values): Template(text).substitute(values) for path, text in files.items()
     }

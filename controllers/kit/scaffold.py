@@ -112,7 +112,7 @@ def _plan_package(directory: Path, name: str, cls: str, scope: Scope) -> Plan:
     if directory.exists():
         hint = f"to add a class to that package, cd {directory} and repeat the command with a different --class"
         raise Refused(f"{directory} already exists; nothing was written", hint)
-    values = _template_values(name, cls) | {"installation": templates.INSTALLATION}
+    values = _template_values(name, cls) | {"shipping": templates.render_shipping(name)}
     source = directory / "src" / values["package"]
     files = {
         directory / PROJECT_FILE: templates.PROJECT,

@@ -1,6 +1,9 @@
 """File templates for `covey plugin new`."""
 
+import textwrap
 from string import Template
+
+import yaml
 
 _PROJECT = Template("""\
 [build-system]
@@ -33,6 +36,26 @@ index = [{ name = "installed", url = "src", format = "flat", explicit = true }]
 addopts = "-p covey.testing"
 testpaths = ["tests"]
 """)
+
+
+DECLARATION = Template("""\
+covey: 1
+resources:
+  $name:
+    class: Plugin
+    values: {Name: $name, Package: {source: $source}}""")
+
+
+def render_declaration(name: str, source: str) -> str:
+    """Return a cluster file, indented as a block of code, that ships the plugin `name` from the directory `source`."""
+    is_plain = yaml.safe_load(name) == name  # YAML reads some names as other types, such as `null`.
+    return textwrap.indent(DECLARATION.substitute(name=name if is_plain else f'"{name}"', source=source), "    ")
+
+
+def render_shipping(name: str) -> str:
+    """Return the part of a README that tells how to ship the plugin `name`."""
+    steps = "To ship it to the nodes, save this beside the package's directory, and run `covey cluster apply FILE`:"
+    return f"{steps}\n\n{render_declaration(name, f'./covey-{name}')}"
 
 
 INSTALLATION = """\
@@ -244,7 +267,7 @@ A controller for covey. It adds the class `$cls`.
     covey plugin types     # generate Python types from the description
     covey plugin docs      # generate the class reference
 
-$installation
+$shipping
 
-Then run `covey reload && covey resource ls $cls`.
+Then run `covey resource ls $cls`.
 """)
