@@ -51,6 +51,8 @@ class Candidate:
     value: str
     problem: str = ""
     shadowed: str = ""
+    directory: str = ""
+    """Where its package is unpacked, if the cluster ships it."""
 
     @property
     def is_built_in(self) -> bool:
@@ -69,6 +71,7 @@ def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candi
         candidates,
         key=lambda candidate: (
             not candidate.is_built_in,
+            not candidate.directory,
             _normalize_package_name(candidate.package),
             candidate.group,
             candidate.name,
@@ -99,6 +102,35 @@ def rescan() -> list[Candidate]:
     invalidate_caches()
     _cached_candidates.cache_clear()
     return find_plugins()
+
+
+def find_shipped(directory: Path, package: str) -> list[Candidate]:
+    """Return the controllers and components of the project `package` in the directory of a shipped version."""
+    return [
+        replace(_make_candidate(entry, *read_name_and_version(distribution)), directory=str(directory))
+        for distribution in distributions(name=package, path=[str(directory)])
+        for entry in distribution.entry_points
+        if entry.group in ("covey.components", "covey.controllers")
+    ]
+
+
+def use_shipped(directory: str) -> None:
+    """Make this process prefer the plugins and libraries in the directory of a shipped version. "" does nothing.
+
+    Call it only in a new interpreter, which has imported none of the libraries that a package can bring.
+    """
+    if directory:
+        _shipped_directories.add(directory)
+        sys.path.insert(0, directory)
+        site.addsitedir(directory)  # Some libraries need their .pth files.
+
+
+_shipped_directories: set[str] = set()
+
+
+def is_same_package(first: Candidate, second: Candidate) -> bool:
+    """Return whether two plugins come from one project, in whatever versions."""
+    return _normalize_package_name(first.package) == _normalize_package_name(second.package)
 
 
 def _list_pth_files() -> dict[str, frozenset[tuple[str, int]]]:
@@ -148,7 +180,10 @@ def _read_candidates() -> Iterator[Candidate]:
             unparsed.append(BrokenPackage(package, version, problem, may_have_plugins=True))
             continue
         seen.add(_normalize_package_name(package))
-        yield from (_make_candidate(entry, package, version) for entry in entries)
+        location = str(distribution.locate_file(""))
+        directory = location if location in _shipped_directories else ""
+        for entry in entries:
+            yield replace(_make_candidate(entry, package, version), directory=directory)
     broken = find_broken_packages()
     if broken:
         keep_pydantic_usable()  # A plugin may define a model before covey has defined one.

@@ -33,7 +33,7 @@ from covey.components.dcm.move.balance_handlers import BalanceHandlers
 from covey.components.dcm.move.driver import Mover
 from covey.components.dcm.network_handlers import NetworkHandlers
 from covey.components.dcm.node import lifecycle_events
-from covey.components.dcm.node.spawner import Spawner
+from covey.components.dcm.node.spawner import RestartingSpawner, Spawner
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.node_handlers import NodeHandlers
 from covey.components.dcm.plugins import dependencies
@@ -52,6 +52,7 @@ from .hosting.controllers import ControllerProcesses
 from .hosting.feature_handlers import FeatureHandlers
 from .hosting.host import ComponentHost
 from .hosting.plugin_handlers import PluginHandlers
+from .hosting.shipping import ShippingHandlers
 from .readiness_handlers import ReadinessHandlers
 from .reload import ReloadHandlers
 from .restart import RestartHandlers
@@ -120,6 +121,10 @@ async def main(
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
     readiness = ReadinessHandlers(rpc, plugins, host, enrolment.is_forming)
+    shipping = ShippingHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, readiness.find_pending_settings)
+    local_node.adopt_plugins = shipping.adopt_cluster
+    if isinstance(spawner, RestartingSpawner):
+        spawner.find_directory = shipping.find_directory
     extended = DcmHost(rpc, plugins, host, watcher, enrolment, status, networks, reload, readiness)
     management.load_hooks().extend_dcm(host=extended)
     methods = rpc_methods(
@@ -133,6 +138,7 @@ async def main(
         relocator,
         plugin_handlers,
         reload,
+        shipping,
         BalanceHandlers(rpc, mover, features.declared_features),
         ClusterHandlers(rpc, undefiner, stopped_cluster),
         stopped_cluster,
@@ -167,6 +173,8 @@ async def main(
             reload.reload_on_request(spawner.reload),
             Enroller(rpc, enrolment, definer, member_search).run(),
             member_search.run(),
+            shipping.follow_cluster(),
+            shipping.delete_unused_versions(),
             *(run() for run in extended.tasks),
         )
         try:

@@ -179,7 +179,7 @@ class ReloadHandlers:
         file = self._require_file()
         async with self._lock:
             previous = self._settings.config
-            installed = await asyncio.to_thread(discovery.rescan)
+            installed = self._plugins.with_shipped(await asyncio.to_thread(discovery.rescan))
             new, warnings = await asyncio.to_thread(
                 config_file.load_node_file, file, PluginManager(), self._local_node.host.sources
             )

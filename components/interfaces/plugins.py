@@ -5,6 +5,7 @@ from typing import Annotated, Any, Protocol
 from covey.bus.rpc.component_context import ComponentMethods
 from covey.bus.rpc.services.withheld import withhold
 from covey.bus.rpc.typed.results import Maybe, Result, Time, one_of
+from covey.controllers.builtin.dcm_interface import ShippingMethods
 from covey.plugins.log_handlers import Level
 from msgspec import UNSET, field
 from msgspec.structs import replace
@@ -199,7 +200,7 @@ class SupportReport(Result, frozen=True):
     missing: dict[str, str] = {}
 
 
-class PluginMethods(ComponentMethods, Protocol):
+class PluginMethods(ComponentMethods, ShippingMethods, Protocol):
     """The handlers are in `components/dcm/rpc/`."""
 
     # components.py

@@ -1,4 +1,4 @@
-"""The methods of `dcm` that the `Network` controller calls. The layers above reach them through `call_dcm`."""
+"""The methods of `dcm` that built-in controllers call. The layers above reach them through `call_dcm`."""
 
 from typing import Protocol
 
@@ -37,3 +37,22 @@ class NetworkQueries(Protocol):
 
 
 query_networks = Interface("dcm", NetworkQueries)
+
+
+class ShippedPlugin(Result, frozen=True):
+    """A plugin that the cluster has shipped, with the reference and version of its package, and where that is."""
+
+    name: str
+    reference: str
+    version: str
+    directory: str
+
+
+class ShippingMethods(Protocol):
+    """The handlers are in `components/daemon/hosting/shipping.py`."""
+
+    async def plugins_shipped(self) -> list[ShippedPlugin]: ...
+    async def plugin_switch(self, *, name: str, reference: str | None) -> None: ...
+
+
+call_shipping = Interface("dcm", ShippingMethods)

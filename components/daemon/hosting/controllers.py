@@ -10,7 +10,7 @@ from covey.components.dcm.node import lifecycle_events
 from covey.components.dcm.node.state import LocalNode
 from covey.components.dcm.plugins.inspector import call_in_new_process
 from covey.components.dcm.plugins.installed_classes import InstalledClasses, read_installed_classes
-from covey.components.dcm.plugins.status import BUILTIN_PROCESS, PluginList
+from covey.components.dcm.plugins.status import BUILTIN_PROCESS, CONTROLLERS, PluginList
 from covey.components.dcm.settings import CONTROLLER_STATUS_TIMEOUT_SECONDS, DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS
 from covey.components.interfaces.plugins import ControllerAction
 from covey.components.interfaces.resources import call_resources
@@ -107,7 +107,8 @@ class ControllerProcesses:
     async def predict_warnings(self, name: str) -> list[str]:
         """Name what would break if a controller ran the code that is installed now."""
         try:
-            planned = await call_in_new_process(read_installed_classes, name)
+            directory = self._plugins.shipped_directory(CONTROLLERS, name)
+            planned = await call_in_new_process(read_installed_classes, name, directory)
         except (PluginError, OSError) as error:
             planned = InstalledClasses(problem=str(error))
         if planned.problem:

@@ -100,7 +100,7 @@ class ComponentHost:
             if candidate.is_built_in or self._settings.config.isolation == "inline":
                 return await self._thread_inspector(request)
             async with self._inspectors:
-                return await inspect_in_new_process(request)
+                return await inspect_in_new_process(request, candidate.directory)
         except Exception as error:
             return Inspection(problem=f"it cannot be loaded: {error}")
 
@@ -248,6 +248,13 @@ class ComponentHost:
     def runs(self, name: str) -> bool:
         """Return whether a process is a plugin component's."""
         return self.machine.active(name) is not None
+
+    def shipped_directory(self, name: str) -> str:
+        """Return the directory of the shipped plugin whose component is starting under this name, or ""."""
+        for plugin, hosted in self.machine.plugins.items():
+            if hosted is self.machine.active(name):
+                return self._plugins.shipped_directory(COMPONENTS, plugin)
+        return ""
 
     def exited(self, name: str, status: int, reason: str) -> bool:
         """Handle the unexpected exit of a process; return False unless it is a plugin component's."""

@@ -1,13 +1,13 @@
 """The control channel between the supervisor and the DCM: JSON lines over a socket pair.
 
-The DCM sends `{start}`, `{stop, deadline}`, `{extend, seconds}`, `{settings}`, `{serving}` and `{restart}`.
+The DCM sends `{start, directory}`, `{stop, deadline}`, `{extend, seconds}`, `{settings}`, `{serving}` and `{restart}`.
 The supervisor sends `{started}`, `{stopped}`, `{exited, status, reason}`, `{shutdown}` and `{reload}`.
 """
 
 import asyncio
 import json
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -43,13 +43,14 @@ class ForkSpawner:
         self.shutdown = asyncio.Event()
         """Set when the daemon must shut down."""
         self.reload = asyncio.Event()
+        self.find_directory: Callable[[str], str] = lambda _: ""
         asyncio.get_running_loop().add_reader(link, self._on_readable)
 
     async def start(self, name: str) -> None:
         """Start a process; returns when it is forked."""
         if name not in self.running:
             self.running.add(name)
-            await self._request({"start": name}, "started", name)
+            await self._request({"start": name, "directory": self.find_directory(name)}, "started", name)
 
     async def stop(self, name: str, deadline: float) -> None:
         """End a process; it is killed after `deadline` seconds."""

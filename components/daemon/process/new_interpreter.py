@@ -2,7 +2,7 @@
 
 Plugins in the entry-point group `covey` are imported before the fork. Without this, a controller or component in the
 same package would keep its old code until the node restarts. So would a middleware, which would also lack any thread
-that its package has started on import.
+that its package has started on import. A shipped plugin would get covey's libraries instead of its own.
 """
 
 import json
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from covey.components.system.prctl import die_with_parent
 from covey.plugins import log_handlers
+from covey.plugins.discovery import use_shipped
 from covey.plugins.manager import PluginManager
 
 from . import child, console
@@ -36,13 +37,13 @@ def is_needed(name: str, plugins: PluginManager, has_middleware: bool) -> bool:
     return bool(with_hooks)
 
 
-def replace_process(name: str, parent: int, endpoint: str, channel: int, log_file: Path) -> None:
-    """Continue as the process `name` in a new interpreter. Does not return."""
+def replace_process(name: str, parent: int, endpoint: str, channel: int, log_file: Path, directory: str) -> None:
+    """Continue as the process `name` in a new interpreter, with a shipped `directory` or "". Does not return."""
     os.setpgid(0, 0)
     os.set_inheritable(channel, True)
     os.set_inheritable(console.descriptor, True)
     if die_with_parent(parent):
-        arguments = json.dumps([parent, endpoint, channel, str(log_file), sys.path])
+        arguments = json.dumps([parent, endpoint, channel, str(log_file), sys.path, directory])
         log_settings = json.dumps([log_handlers.node_level(), console.descriptor])
         os.execv(sys.executable, [sys.executable, "-P", "-m", __name__, name, arguments, log_settings])
     sys.exit(1)
@@ -50,17 +51,20 @@ def replace_process(name: str, parent: int, endpoint: str, channel: int, log_fil
 
 def _main() -> int:
     name = sys.argv[1]
-    parent, endpoint, channel, log_file, inherited = json.loads(sys.argv[2])
+    parent, endpoint, channel, log_file, inherited, directory = json.loads(sys.argv[2])
     # The parent's path lacks editable installs made since it started.
     sys.path[:] = dict.fromkeys([*inherited, *sys.path])
     os.set_inheritable(channel, False)
     level, console.descriptor = json.loads(sys.argv[3])
     log_handlers.set_node_level(level)
     os.set_inheritable(console.descriptor, not console.is_json())
+
+    def work() -> None:
+        use_shipped(directory)
+        child.component_main(endpoint, PluginManager(), name)
+
     try:
-        return child.run_child(
-            name, parent, lambda: child.component_main(endpoint, PluginManager(), name), channel, Path(log_file)
-        )
+        return child.run_child(name, parent, work, channel, Path(log_file))
     finally:
         child.begin_exit()
 

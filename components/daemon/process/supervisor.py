@@ -199,8 +199,8 @@ class Supervisor:
 
     # --- processes ------------------------------------------------------------------------------------------
 
-    def _fork(self, name: str, work: Callable[[], None]) -> None:
-        """Run `work` in a child process and watch for its exit."""
+    def _fork(self, name: str, work: Callable[[], None], directory: str = "") -> None:
+        """Run `work` in a child process and watch for its exit. `directory` is that of a shipped plugin."""
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()
@@ -227,9 +227,10 @@ class Supervisor:
                 self._selector.close()
                 if name not in child.TIME_CRITICAL:
                     drop_priority()
-                if new_interpreter.is_needed(name, self._plugins, bool(getattr(self._config, "middleware", ()))):
+                has_middleware = bool(getattr(self._config, "middleware", ()))
+                if directory or new_interpreter.is_needed(name, self._plugins, has_middleware):
                     new_interpreter.replace_process(
-                        name, parent, child.bus_endpoint_of(self._config), child_end, self._log_file
+                        name, parent, child.bus_endpoint_of(self._config), child_end, self._log_file, directory
                     )
                 code = child.run_child(name, parent, work, child_end, self._log_file)
             finally:
@@ -353,7 +354,7 @@ class Supervisor:
             elif "extend" in request:
                 self._extend_stop(str(request["extend"]), float(request["seconds"]))
             elif "start" in request:
-                self._start_process(str(request["start"]))
+                self._start_process(str(request["start"]), request.get("directory", ""))
             else:
                 self._stop_process(str(request["stop"]), float(request["deadline"]))
 
@@ -366,12 +367,13 @@ class Supervisor:
             with suppress(OSError):  # The process is exiting.
                 os.write(channel, f"{level}\n".encode())
 
-    def _start_process(self, name: str) -> None:
+    def _start_process(self, name: str, directory: str = "") -> None:
         """Fork a process. If the kernel refuses, the DCM sees a crash, and so tries again later."""
         refusal = None
         if name not in self._pids:
+            endpoint = child.bus_endpoint_of(self._config)
             try:
-                self._fork(name, lambda: child.component_main(child.bus_endpoint_of(self._config), self._plugins, name))
+                self._fork(name, lambda: child.component_main(endpoint, self._plugins, name), directory)
             except OSError as error:
                 refusal = f"its process cannot be started: {error.strerror}"
         self._send_to_dcm({"started": name})

@@ -63,6 +63,10 @@ STEPS = {
     "f3": "reload: broker roles updated",
     "f4": "reload: Resource Manager restarted",
     "f5": "reload: controllers restarted",
+    "p1": "shipped plugin: the new version is unpacked",
+    "p2": "shipped plugin: the new version is starting",
+    "p3": "shipped plugin: the new version has discovered",
+    "p4": "shipped plugin: the new version is recorded",
     **{step: f"move: {what}" for step, what in MOVE_STEPS.items()},
 }
 """The description of each step."""

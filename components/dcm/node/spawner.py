@@ -4,7 +4,7 @@ A process is named after its component, "controllers" (all built-in ones) or "co
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Protocol, runtime_checkable
 
 import msgspec
@@ -43,6 +43,9 @@ class Spawner(Protocol):
 @runtime_checkable
 class RestartingSpawner(Protocol):
     """What a spawner can also do if it has a supervisor."""
+
+    find_directory: Callable[[str], str]
+    """Returns the directory from which a process imports its shipped plugin, or ""."""
 
     def restart_daemon(self) -> None:
         """Shut the node down gracefully, and start its daemon again."""

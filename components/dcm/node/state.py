@@ -7,7 +7,7 @@ import asyncio
 import errno
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -82,6 +82,8 @@ class LocalNode:
         self.key = load_keys(config.security.key.file).public if self.curve else ""
         """This node's public key in hex; empty in mode open."""
         self.locations = Locations()
+        self.adopt_plugins: Callable[[], Awaitable[None]] | None = None
+        """Takes the plugins that the present cluster has shipped."""
         self._node_changes = NodeChanges(new_id())
         self._networks: Networks | None = None
         self._routes: tuple[Networks, int, Routes] | None = None
@@ -90,7 +92,9 @@ class LocalNode:
         self._postponed = False  # whether the write of a node table that only gained nodes was put off
 
     async def adopt_controllers(self, entries: ControllerEntries) -> None:
-        """Take the cluster's controller settings at a join, before any controller runs."""
+        """Take the cluster's shipped plugins and controller settings at a join, before any controller runs."""
+        if self.adopt_plugins:
+            await self.adopt_plugins()
         await self.save_controllers(entries)
         self.settings.newest_controllers = entries
         if entries != self.settings.cluster_controllers:

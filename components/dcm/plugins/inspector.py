@@ -20,6 +20,7 @@ from covey.components.interfaces.cluster_file import Contributions
 from covey.components.system.prctl import die_with_parent
 from covey.components.system.priority import drop_priority
 from covey.errors import PluginError
+from covey.plugins.discovery import use_shipped
 from covey.plugins.manager import PluginManager
 
 from .declaration import COMPONENTS_GROUP, Inspection, contributions_of
@@ -28,10 +29,10 @@ from .loading import InspectionRequest, built_in_components, inspect_plugin
 _TIMED_OUT = Inspection(problem=f"import: it did not finish within {INSPECT_TIMEOUT_SECONDS:g} s")
 
 
-async def inspect_in_new_process(request: InspectionRequest) -> Inspection:
-    """Inspect the code that is on disk now."""
+async def inspect_in_new_process(request: InspectionRequest, directory: str = "") -> Inspection:
+    """Inspect the code that is on disk now. `directory` is that of a shipped version."""
     try:
-        return await call_in_new_process(inspect_plugin, request)
+        return await call_in_new_process(inspect_plugin, request, directory)
     except PluginError as error:
         return Inspection(problem=error.message)
 
@@ -44,8 +45,12 @@ async def inspect_installed() -> list[Contributions]:
     return [*map(contributions_of, built_in_components()), *map(contributions_of, declarations)]
 
 
-async def call_in_new_process[Request, T](function: Callable[[Request], T], request: Request) -> T:
-    """Call a module's function whose annotated argument and result can be JSON. Raises PluginError or OSError."""
+async def call_in_new_process[Request, T](function: Callable[[Request], T], request: Request, directory: str = "") -> T:
+    """Call a module's function whose annotated argument and result can be JSON. Raises PluginError or OSError.
+
+    With the `directory` of a shipped version, the process has that version's plugins and libraries.
+    """
+    target = f"{function.__module__}:{function.__name__}"
     # -B writes no bytecode, which would hide an edit made within the same second. -P keeps the working directory off
     # the import path.
     process = await asyncio.create_subprocess_exec(
@@ -55,7 +60,7 @@ async def call_in_new_process[Request, T](function: Callable[[Request], T], requ
     assert process.stdin is not None and process.stdout is not None
     try:
         async with asyncio.timeout(INSPECT_TIMEOUT_SECONDS):
-            process.stdin.write(msgspec.json.encode((sys.path, f"{function.__module__}:{function.__name__}", request)))
+            process.stdin.write(msgspec.json.encode((sys.path, directory, target, request)))
             process.stdin.close()
             if line := await process.stdout.readline():
                 result: T = msgspec.json.decode(line, type=get_type_hints(function)["return"])
@@ -100,12 +105,13 @@ def _answer_request() -> None:
     if not die_with_parent(int(sys.argv[1])):
         return
     signal.alarm(int(2 * INSPECT_TIMEOUT_SECONDS))
-    sys.path[:], target, data = msgspec.json.decode(sys.stdin.buffer.read())
+    sys.path[:], directory, target, data = msgspec.json.decode(sys.stdin.buffer.read())
     function = resolve_name(target)
     request = msgspec.convert(data, get_type_hints(function)["request"])
     with os.fdopen(os.dup(1), "wb") as output:
         # Keep anything that the plugin prints out of the result.
         os.dup2(2, 1)
+        use_shipped(directory)
         output.write(msgspec.json.encode(function(request)) + b"\n")
 
 

@@ -12,7 +12,7 @@ from covey.config.hints.suggestions import closest_match
 from covey.config.loading.error_messages import suggestion_hint
 from covey.controllers.runtime.options import has_work
 from covey.errors import NotFound, Refused
-from covey.plugins.discovery import CORE, Candidate
+from covey.plugins.discovery import CORE, Candidate, is_same_package
 from covey.plugins.manager import PluginManager, PluginStatus
 from covey.plugins.middleware import Offer
 
@@ -25,6 +25,7 @@ HOOKS = "covey"
 BUILTIN_PROCESS = "controllers"
 DISABLED_REASON = "`enabled: false` in this node's YAML"
 MISSING_REASON = "this node's YAML has settings for it, but it is not installed"
+REPLACED_REASON = "the version that the cluster ships is used"
 MISSING_ADVICE = "  Install it or remove its settings, and run `covey reload`."
 
 
@@ -58,6 +59,8 @@ class PluginList:
         self.expected: Sequence[tuple[str, str]] = ()
         """The group and the name of each plugin that the node file has settings for."""
         self.code = LoadedCode()
+        self.shipped: dict[str, tuple[Candidate, ...]] = {}
+        """By name, the controller and the component that run from a package of the cluster."""
         self._imported: dict[tuple[str, str], str] = {}  # Versions, by group and name.
         self._built_in = {plugin.name for plugin in manager.candidates(CONTROLLERS) if plugin.is_built_in}
         self.configure(settings, components)
@@ -77,11 +80,38 @@ class PluginList:
         """Return the version whose code runs. It is the installed one, unless another has been imported."""
         return self._imported.get((plugin.group, plugin.name), plugin.version)
 
+    def ship(self, name: str, candidates: tuple[Candidate, ...]) -> None:
+        """Use these plugins instead of any other of that name. Without any, one that pip has installed returns."""
+        self.shipped.pop(name, None)
+        if candidates:
+            self.shipped[name] = candidates
+        self.update(self.installed())
+
+    def with_shipped(self, installed: Iterable[Candidate]) -> list[Candidate]:
+        """Return the plugins that this node has if pip has installed these."""
+        plugins = [plugin for candidates in self.shipped.values() for plugin in candidates]
+        return [*(self._mark_replaced(plugin) for plugin in installed if not plugin.directory), *plugins]
+
+    def _mark_replaced(self, plugin: Candidate) -> Candidate:
+        if plugin.group == HOOKS or plugin.shadowed not in ("", REPLACED_REASON):
+            return plugin
+        return dataclasses.replace(plugin, shadowed=REPLACED_REASON if plugin.name in self.shipped else "")
+
+    def find_clash(self, shipped: Candidate) -> Candidate | None:
+        """Return an installed plugin that has the name of a shipped one, but another package."""
+        namesakes = [plugin for plugin in self.installed() if plugin.name == shipped.name and plugin.group != HOOKS]
+        others = [plugin for plugin in namesakes if plugin.is_built_in or not is_same_package(plugin, shipped)]
+        return next((plugin for plugin in others if not plugin.directory), None)
+
+    def shipped_directory(self, group: str, name: str) -> str:
+        """Return the directory of a plugin's package if the cluster ships it, or ""."""
+        return next((plugin.directory for plugin in self.shipped.get(name, ()) if plugin.group == group), "")
+
     def update(self, installed: Iterable[Candidate]) -> None:
         """Replace the third-party plugins."""
         builtin = [plugin for plugin in self.installed() if plugin.is_built_in]
         taken = {(plugin.group, plugin.name) for plugin in builtin}
-        others = [plugin for plugin in installed if not plugin.is_built_in]
+        others = [plugin for plugin in self.with_shipped(installed) if not plugin.is_built_in]
         for index, plugin in enumerate(others):
             if (plugin.group, plugin.name) in taken and not plugin.shadowed:
                 others[index] = dataclasses.replace(plugin, shadowed="the built-in one is used until the node restarts")
@@ -123,7 +153,8 @@ class PluginList:
 
     def controller_names(self) -> list[str]:
         """Return the names of the controllers that are installed."""
-        return [plugin.name for plugin in self._manager.candidates(CONTROLLERS)]
+        controllers = self._manager.candidates(CONTROLLERS)
+        return [plugin.name for plugin in controllers if plugin.shadowed != REPLACED_REASON]
 
     def components(self) -> list[Candidate]:
         """Return the installed components that are not core components."""

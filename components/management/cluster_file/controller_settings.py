@@ -24,7 +24,7 @@ from covey.components.dcm.node.cluster_controllers import (
 )
 from covey.components.dcm.node.cluster_queries import read_value
 from covey.components.dcm.plugins.inspector import call_in_new_process, call_on_thread
-from covey.components.dcm.plugins.status import PluginList
+from covey.components.dcm.plugins.status import CONTROLLERS, PluginList
 from covey.components.interfaces.cluster_file import SettingsStatus
 from covey.components.interfaces.failover import Dependent
 from covey.components.sections.plan import ClusterFile
@@ -192,7 +192,11 @@ class ControllerSettingsHandlers:
         # Third-party code is kept out of the DCM's process, unless the node runs everything in one.
         in_process = self._plugins.is_built_in(name) or self._settings.config.isolation == "inline"
         try:
-            trial = await (call_on_thread if in_process else call_in_new_process)(try_controller, request)
+            if in_process:
+                trial = await call_on_thread(try_controller, request)
+            else:
+                directory = self._plugins.shipped_directory(CONTROLLERS, name)
+                trial = await call_in_new_process(try_controller, request, directory)
         except (CoveyError, OSError) as error:
             trial = Trial(problems=[OptionProblem((), str(error))])
         if not runs and not trial.validated:

@@ -1,0 +1,36 @@
+"""A real node runs the plugins that the cluster ships."""
+
+import pytest
+from support.nodes.fake_components import states
+from support.nodes.shipped_plugins import list_shipped, make_component, make_controller, read_code, ship
+
+pytestmark = pytest.mark.cluster
+
+
+def own_click(version):
+    return {"click/__init__.py": f"__version__ = {version!r}"}
+
+
+@pytest.mark.logs_traceback("no backend")
+def test_plugins_get_their_own_libraries_and_survive_a_broken_version_and_a_kill(cluster, tmp_path):
+    node = cluster(1, isolation="process")[1]
+    click = "__import__('click').__version__"
+    wheels = {
+        "alpha": make_controller(tmp_path, "alpha", "1", code=click, files=own_click("first")),
+        "beta": make_component(tmp_path, "beta", "1", value=click, files=own_click("second")),
+    }
+    result = ship(node, tmp_path, wheels)
+    assert result.code == 0, result.out + result.err
+    assert (read_code(node, "Alpha"), node.call("beta", "get")) == ("first", "second")
+
+    broken = make_controller(tmp_path, "alpha", "2", on_discover="raise OSError('no backend')")
+    result = ship(node, tmp_path, wheels | {"alpha": broken})
+    assert result.code != 0
+    assert "no backend" in result.out + result.err
+    assert states(node.call("dcm", "plugins")) == {"alpha": "running", "beta": "running"}
+
+    node.kill()
+    node.start()
+    node.wait_ready()
+    assert list_shipped(node) == {"alpha": "1", "beta": "1"}
+    assert (read_code(node, "Alpha"), node.call("beta", "get")) == ("first", "second")
