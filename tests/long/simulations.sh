@@ -17,7 +17,7 @@ sim_locks() {
 
 ## Rollouts on modelled hosts, about 40 episodes a second on each core (EPISODES=10000 of each of four kinds)
 sim_declared() {
-    COVEY_EPISODES=${EPISODES:-10000} pytest -n auto tests/sim/test_sim_declared.py tests/sim/test_sim_removals.py
+    COVEY_EPISODES=${EPISODES:-10000} pytest -n auto tests/sim/test_sim_{declared,plugins,removals}.py
 }
 
 ## Databases that are deleted and restored while a client writes, about 65 episodes a second on each core (EPISODES=100000, FIRST=)

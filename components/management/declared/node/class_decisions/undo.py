@@ -94,7 +94,6 @@ def review_records(declared: DeclaredClass, work: Work) -> None:
             continue  # The undo waits for the controller, which is starting.
         else:
             _convert_units(declared.description, record)
-            _omit_lost_attributes(declared, record)
             _Review(declared, resource_id, work).run()
 
 
@@ -197,19 +196,6 @@ def _convert_units(description: ClassDescription, record: Record) -> None:
         record.replace_undo(SetBack(values, units_in_use([description], [values]), undo.unknown))
 
 
-def _omit_lost_attributes(declared: DeclaredClass, record: Record) -> None:
-    """Take the attributes out of a pending undo that the class no longer has, since its package has gone back.
-
-    If the failed version has only renamed one, the previous declaration sets it under its former name.
-    """
-    undo, description = record.undo, declared.description
-    if not isinstance(record.state, Failed) or not isinstance(undo, SetBack) or description is None:
-        return
-    if lost := [name for name in undo.values if description.attribute(description.current_name(name)) is None]:
-        values = {name: value for name, value in undo.values.items() if name not in lost}
-        record.replace_undo(replace(undo, values=values, unknown=(*undo.unknown, *lost)))
-
-
 def abandon_undos(declared: DeclaredClass) -> None:
     """End the undos of a class that has gone with the failed version of its package."""
     for record in declared.records.values():
@@ -296,6 +282,7 @@ class _Review:
         if isinstance(record.state, Applying) and self._is_outdated:
             self._end_outdated_change()
         if isinstance(record.state, Failed):
+            self._omit_lost_attributes()
             self._choose_undo(record.state)
         if record.is_undo_unverified:
             self._verify_undo()
@@ -328,6 +315,18 @@ class _Review:
         if is_dropped and isinstance(record.state, Changing):
             record.abandon_change(self._now)
         record.note_replaced()
+
+    def _omit_lost_attributes(self) -> None:
+        """Take the attributes out of the undo that the class no longer has, since its package has gone back.
+
+        If the failed version has only renamed one, the previous declaration sets it under its former name.
+        """
+        undo, description = self._record.undo, self._declared.description
+        if not isinstance(undo, SetBack) or description is None:
+            return
+        if lost := [name for name in undo.values if description.attribute(description.current_name(name)) is None]:
+            values = {name: value for name, value in undo.values.items() if name not in lost}
+            self._record.replace_undo(replace(undo, values=values, unknown=(*undo.unknown, *lost)))
 
     def _choose_undo(self, state: Failed) -> None:
         """Begin the undo of a failed change, or give up at once if the resource is as it was before.

@@ -180,9 +180,20 @@ class Convergence:
         # The new waits may hold a due change up, or require a newer discovery for it.
         due = ((name, declared.entries[name]) for name in work.due if self.sources.is_current(name))
         work.due = [name for name, entry in due if not entry.wait and entry.declared_at <= observation.listed_at]
-        if work.undos:
+        if declared.has_packages:
+            self._keep_code_for_undos(now, declared, work)
+        elif work.undos:
             self._delay_undos(now, cls, work)
         return work
+
+    def _keep_code_for_undos(self, now: float, packages: DeclaredClass, work: Work) -> None:
+        """Postpone a further change of a package, or the removal of its first version, while its code has undos due."""
+        changed = {packages.entries[name].id for name in work.due}
+        changed.update(each for each in work.undos if isinstance(packages.records[each].undo, Undefine))
+        if needed := {each for each in changed if is_needed_for_undos(self.workload, packages, each)}:
+            work.due = [name for name in work.due if packages.entries[name].id not in needed]
+            work.undos = [each for each in work.undos if each not in needed]
+            work.plan_at(now + CHECK_INTERVAL_SECONDS)
 
     def _is_gone_with_package(self, declared: DeclaredClass, observation: Observation) -> bool:
         """Return whether a class is missing after the undo of a package, so that no code is left for its own undos."""
@@ -193,18 +204,14 @@ class Convergence:
     def _delay_undos(self, now: float, cls: str, work: Work) -> None:
         """Postpone the undos of `cls` that must wait for an undo in another class.
 
-        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file or a
-        package that the failed change has created. The undo `Restore` brings back a resource that it has removed.
+        They are taken out of `work`, and the class is planned again later. The undo `Undefine` deletes a file that
+        the failed change has created. The undo `Restore` brings back a resource that the change has removed.
         """
         declared = self.workload.classes[cls]
         dependencies = [self.workload.classes.get(other) for other in self.workload.depends.get(cls, ())]
         others = [(other, record.undo) for other, record in self.workload.list_due_undos() if other is not declared]
-        if declared.has_packages:
-            first_versions = [each for each in work.undos if isinstance(declared.records[each].undo, Undefine)]
-            needed = {each for each in first_versions if is_needed_for_undos(self.workload, declared, each)}
-            work.undos = [each for each in work.undos if each not in needed]
         # A dependency is restored first. For example, a group must exist before an account can return to it.
-        elif any(isinstance(undo, Restore) and other in dependencies for other, undo in others):
+        if any(isinstance(undo, Restore) and other in dependencies for other, undo in others):
             work.undos = []
         # Deletions come last, since other undos may need the file: stopping a systemd unit needs its own.
         elif any(not isinstance(undo, Undefine) for _, undo in others):

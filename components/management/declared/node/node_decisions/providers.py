@@ -2,7 +2,8 @@
 
 - A declaration waits for its package as for one in `after`, and is not even compared meanwhile: the description of its
   class may be about to change. While no controller has the class, any package may bring it.
-- A failed change is undone after its package has gone back, so that the faulty code does not run the undo.
+- A failed change is undone after its package has gone back, so that the faulty code does not run the undo. The
+  package's next change waits for that.
 - A first version has no code to go back to. It undoes the changes of its classes itself, and is removed afterwards.
 - The removal of a package follows the removals of its classes.
 
@@ -80,7 +81,7 @@ def _is_about_to_fail(host: Workload, declared: DeclaredClass, resource_id: str)
 
 
 def is_needed_for_undos(workload: Workload, packages: DeclaredClass, resource_id: str) -> bool:
-    """Return whether a failed first version of a package must stay, because changes of its classes are being undone."""
+    """Return whether the present code of a package must stay, because changes of its classes are being undone."""
     for declared, other_id, record in workload.active():
         if declared.description is None or declared is packages:
             continue
