@@ -8,7 +8,7 @@ from typing import Any
 
 from covey.cli.core.session import Session
 from covey.components.operations.sources import fetch_classes, name_in_dump
-from covey.components.records.declarations import RESOURCES_SECTION, attribute_type, list_places
+from covey.components.records.declarations import RESOURCES_SECTION, Place, attribute_type, list_places
 from covey.config.atomic_files import write_atomic
 from covey.config.secrets.file_modes import make_output_private
 from covey.controllers.schema.content import (
@@ -34,6 +34,10 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
     for place in places:
         if attribute_type(classes.get(place.cls), place.attribute) != "content":
             continue
+        if place.has_package(classes[place.cls]):
+            if directory is None or not await _expand_package(session, place, directory, files):
+                unexpanded.append(place)
+            continue
         try:
             content = await session.resources().content(reference=place.value)
         except KeyNotFound:
@@ -57,6 +61,24 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
         subject = f"{unexpanded[0].name} and {len(unexpanded) - 1} more" if unexpanded[1:] else unexpanded[0].name
         session.warnings.append(f"the dump only refers to the contents of {subject}; {reason}")
     return data
+
+
+async def _expand_package(session: Session, place: Place, directory: Path, files: dict[Path, bytes]) -> bool:
+    """Add a package to `files` as a directory, and make that its source. Return whether the cluster still has it."""
+    from covey.components.operations.packages.dumped import fetch_files
+
+    async def fetch(reference: str) -> bytes:
+        session.restart_timeout(session.timeout)  # A package has hundreds of chunks.
+        return await session.resources().content(reference=reference)
+
+    try:
+        fetched = await fetch_files(place.value, fetch)
+    except KeyNotFound:
+        return False
+    path = directory / name_in_dump(place)
+    files |= {path / name: data for name, data in fetched.items()}
+    place.holder[place.attribute] = {"source": _path_from_output(path)}
+    return True
 
 
 def _path_from_output(path: Path) -> str:

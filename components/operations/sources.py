@@ -55,13 +55,9 @@ class Sources:
         places = [place for place in self._places if place.may_have_package]
         if not places:
             return False
-        from .packages.builder import as_problem, read_origin
+        from .packages.builder import check_origin
 
-        for place in places:
-            try:
-                self._sources[place.package_key] = ContentSource(read_origin(place, self._locate).digest)
-            except Failed as error:
-                self._sources[place.package_key] = as_problem(error)
+        self._sources |= {place.package_key: check_origin(place, self._locate) for place in places}
         return True
 
     async def send(self, operation: Operation) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,6 +14,7 @@ from covey.errors import Failed
 from msgspec.structs import astuple, replace
 from packaging.utils import canonicalize_name
 
+from .dumped import Built
 from .lock import LOCK_FILE, read_lock
 from .origins import Origin, Prebuilt, Published
 from .project import Project
@@ -26,14 +26,6 @@ from .wheels import WheelFile, check_size
 from .workspace import Workspace
 
 USE_UV = "install uv, and give it your index settings if pip has some"
-
-
-@dataclass(frozen=True)
-class Built:
-    """A manifest, and those of its chunks that the cluster may lack, by reference."""
-
-    manifest: Manifest
-    chunks: dict[str, bytes]
 
 
 async def build_package(

@@ -14,12 +14,14 @@ from covey.components.records.declarations import RESOURCES_SECTION, Place, attr
 from covey.config.labels import matches
 from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, Manifest, decode_manifest
 from covey.controllers.packages.platform import Platform, find_misfits
-from covey.controllers.schema.content import is_content_reference
+from covey.controllers.schema.content import content_reference, is_content_reference
 from covey.errors import CoveyError, Denied, Failed, KeyNotFound
 from msgspec.structs import replace
 
-from .build import Built, build_package
+from .build import build_package
+from .dumped import Built
 from .origins import Origin, read_requirement, read_source
+from .project import Project
 from .workspace import hide_credentials
 
 PLATFORM_TIMEOUT_SECONDS = 5.0
@@ -28,14 +30,23 @@ Locate = Callable[[str], Path]
 """Returns the path of a source as it is written. Raises Failed."""
 
 
-def read_origin(place: Place, locate: Locate) -> Origin:
+def read_origin(place: Place, locate: Locate) -> Origin | Built:
     """Read what the package at a place is built from. This blocks. Raises Failed."""
     if place.requirement is not None:
         return read_requirement(place.requirement)
     return read_source(locate(place.source or ""))
 
 
-def as_problem(error: Failed) -> ContentSource:
+def check_origin(place: Place, locate: Locate) -> ContentSource:
+    """Return the problem with what a package is built from, or else a reference that stands in for its manifest."""
+    try:
+        read_origin(place, locate)
+    except Failed as error:
+        return _as_problem(error)
+    return ContentSource(content_reference(b""))
+
+
+def _as_problem(error: Failed) -> ContentSource:
     """Return an error in the form in which it is shown at its line of the cluster file."""
     return ContentSource(problem=hide_credentials(error.message), hint=error.hint)
 
@@ -48,7 +59,8 @@ class Builder:
         self._entries = entries
         self._directory = directory
         self._locate = locate
-        self._built: list[Manifest] = []
+        self._built: list[tuple[str, Manifest]] = []
+        """The digest of each origin that was built, with the result."""
         self._failures: dict[tuple[str, str], Failed] = {}
         """Why an origin cannot be built, by its digest and the platform."""
         self.contents: dict[str, bytes] = {}
@@ -68,26 +80,31 @@ class Builder:
                 manifest = await self._provide(place, targets, stored)
                 sources[place.package_key] = ContentSource(manifest.reference)
             except Failed as error:
-                sources[place.package_key] = as_problem(error)
+                sources[place.package_key] = _as_problem(error)
         return sources
 
     async def _provide(self, place: Place, targets: list[Platform], stored: Mapping[str, Manifest]) -> Manifest:
         with self._operation.pausing_timeout():
             origin = await run_detached(lambda: read_origin(place, self._locate), "source")
+        if isinstance(origin, Built):
+            return self._keep(origin)
         own = stored.get(place.package_key)
         # A package stays while one node can run it, so that nodes can be upgraded one at a time.
         if own and own.source_digest == origin.digest and any(_fits(own, target) for target in targets):
             return own
-        for manifest in (*self._built, *stored.values()):
-            if manifest.source_digest == origin.digest and all(_fits(manifest, target) for target in targets):
+        for digest, manifest in (*self._built, *((each.source_digest, each) for each in stored.values())):
+            if digest == origin.digest and all(_fits(manifest, target) for target in targets):
                 return manifest
         # The node with the oldest C library has the fewest tags, and the others can run its wheels.
         platform = min(targets, key=lambda target: len(target.tags))
         previous = own if own and _fits(own, platform) else None
         built = await self._build_once(place, origin, platform, previous)
-        if previous and replace(built.manifest, source_digest=previous.source_digest) == previous:
-            return previous  # Only files outside the wheel have changed.
-        self._built.append(built.manifest)
+        if isinstance(origin, Project) and previous and _has_same_wheels(built.manifest, previous):
+            built = Built(previous, {})  # A change of a test, or of a cluster file in the project, restarts nothing.
+        self._built.append((origin.digest, built.manifest))
+        return self._keep(built)
+
+    def _keep(self, built: Built) -> Manifest:
         self.contents |= built.chunks | {built.manifest.reference: built.manifest.encode()}
         return built.manifest
 
@@ -131,6 +148,10 @@ class Builder:
         others = [node for node in nodes if node.name not in platforms and node.describe_state() == "online"]
         await asyncio.gather(*map(fetch, others))
         return platforms
+
+
+def _has_same_wheels(first: Manifest, second: Manifest) -> bool:
+    return replace(first, source_digest=second.source_digest) == second
 
 
 def _fits(manifest: Manifest, platform: Platform) -> bool:

@@ -12,6 +12,7 @@ from covey.errors import Failed
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
+from .dumped import MANIFEST_FILE, Built, read_dumped
 from .project import Project, read_project
 from .wheels import WheelFile, read_wheels
 
@@ -42,10 +43,12 @@ class Published:
 Origin = Project | Prebuilt | Published
 
 
-def read_source(path: Path) -> Project | Prebuilt:
+def read_source(path: Path) -> Project | Prebuilt | Built:
     """Read the value `{source: PATH}`. This blocks. Raises Failed."""
     try:
         mode = path.stat().st_mode
+        if (path / MANIFEST_FILE).is_file():
+            return read_dumped(path)
         if stat.S_ISDIR(mode):
             return read_project(path.resolve())
         if stat.S_ISREG(mode) and path.suffix == ".whl":
