@@ -25,7 +25,6 @@ from covey.components.management.declared.rollouts.status import describe_rollou
 from covey.controllers.schema.classes import Attribute, ClassDescription, resource_id
 from covey.controllers.schema.content import content_reference
 from covey.errors import Failed
-from msgspec.structs import replace
 
 from support.declared.world import Broken
 
