@@ -107,6 +107,15 @@ class ClusterFile(msgspec.Struct, frozen=True):
     """Whether a command for one section applies the file, such as `covey failover define`."""
     plugins: list[PlannedPlugin] = []
     """All shipped plugins after this apply, whether it changes them or not."""
+    changed_controllers: list[str] = []
+    """The names of the entries of the section `controllers` that the file creates, changes or deletes."""
+
+    def changes_settings_of(self, cls: str) -> bool:
+        """Whether a class's controller gets other settings, or loses the class. New code alone does not count."""
+        if cls in self.removed_classes:
+            return True
+        shipping = {plugin.name for plugin in self.plugins if any(each["name"] == cls for each in plugin.classes)}
+        return not shipping.isdisjoint(self.changed_controllers) if shipping else cls in self.classes
 
     @property
     def is_whole_rollback(self) -> bool:

@@ -3,7 +3,8 @@
 import inspect
 import json
 from collections.abc import Mapping
-from functools import cache, partial
+from functools import cache, partial, reduce
+from operator import getitem
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +57,32 @@ def create_controller(
         raise PluginError(f"{controller.__name__} has no options, but the node configuration sets some", "remove them")
     instance.__init__()  # type: ignore[misc]
     return instance
+
+
+def split_unknown_options(
+    controller: type[Controller], options: Mapping[str, Any], directory: str | Path
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the options without those that a controller would refuse as unknown, and the paths of those."""
+    model = options_model(controller)
+    if model is None:
+        return {}, list(options)
+    text = json.dumps(options, ensure_ascii=False)
+    known, unknown = json.loads(text), []
+    try:
+        model.model_validate_json(text, strict=True, context={"folder": Path(directory).absolute()})
+    except ValidationError as invalid:
+        locations = [error["loc"] for error in invalid.errors() if error["type"] == "extra_forbidden"]
+        unknown = [".".join(map(str, each)) for each in locations if _delete_option(known, each)]
+    return known, unknown
+
+
+def _delete_option(options: Any, location: tuple[Any, ...]) -> bool:
+    """Delete the value at an error's location, unless that leads through a union, whose other members may have it."""
+    try:
+        del reduce(getitem, location[:-1], options)[location[-1]]
+    except LookupError, TypeError:
+        return False
+    return True
 
 
 def has_work(candidate: Candidate, settings: Mapping[str, Any]) -> bool:

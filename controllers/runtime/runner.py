@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -205,8 +206,9 @@ async def load_service(
         executor.single_threaded = is_single_threaded(bound.controller)
         if bound.controller.reuses_threads:
             executor.threads.linger_seconds = LINGER_SECONDS
+        create = partial(instantiate, is_shipped=bool(candidate and candidate.directory))
         controller = await executor.call(
-            instantiate, name, bound.controller, local, dependencies, service.acting, deadline=LOAD_TIMEOUT_SECONDS
+            create, name, bound.controller, local, dependencies, service.acting, deadline=LOAD_TIMEOUT_SECONDS
         )
         revision = await executor.call(
             compute_revision, executor.root, getattr(controller, "options", None), deadline=LOAD_TIMEOUT_SECONDS
@@ -271,12 +273,27 @@ def _configured_options(name: str, local: Local | None) -> dict[str, Any]:
 
 
 def instantiate(
-    name: str, controller: type[Controller], local: Local | None, dependencies: Dependencies, acting: Acting
+    name: str,
+    controller: type[Controller],
+    local: Local | None,
+    dependencies: Dependencies,
+    acting: Acting,
+    *,
+    is_shipped: bool,
 ) -> Controller:
-    """Instantiate a controller from the node configuration."""
+    """Instantiate a controller from the node configuration.
+
+    Options reach all nodes at once, but shipped code by turns. So a shipped controller ignores those that it does not
+    know: the plan has checked them with the declared version, which this node may not have.
+    """
     if local is None:
         return options.create_controller(controller)
     configured = _configured_options(name, local)
+    folder = local.settings.get("folder", "")
+    if is_shipped:
+        configured, unknown = options.split_unknown_options(controller, configured, folder)
+        if unknown:
+            log.warning("controller %s: ignoring the options that this version lacks: %s", name, ", ".join(unknown))
     identity = (local.node, local.node_name, local.cluster_name, local.state_dir)
     node = Node(*identity, dependencies, dependencies, token_reader=acting.fencing_token, plugin=name)
-    return options.create_controller(controller, configured, local.settings.get("folder", ""), node)
+    return options.create_controller(controller, configured, folder, node)

@@ -403,6 +403,7 @@ class ClusterFileHandlers:
                 removed_classes=combined.removed_classes,
                 has_untried_controllers=combined.has_untried_controllers,
                 changed_declarations=[each.name for each in combined.changes if each.section == "resources"],
+                changed_controllers=[each.name for each in combined.changes if each.section == "controllers"],
             )
             try:
                 combined.merge(await planner.plan(file))

@@ -52,7 +52,7 @@ class Fates:
             last_undeclared=self.last_undeclared.get(row.name),
             slip=self.slips.get(row.name, ""),
             is_failed_addition=(row.cls, row.key, node) in self.failed_additions,
-            changes_controller=row.cls in self.file.classes or row.cls in self.file.removed_classes,
+            changes_controller=self.file.changes_settings_of(row.cls),
             may_add_data=may_add_data,
             is_edited=is_edited,
             was_never_deleted=was_never_deleted,

@@ -1,0 +1,166 @@
+"""Three real nodes take turns with the versions of a shipped plugin, and with the declarations of its classes."""
+
+import json
+
+import pytest
+import yaml
+from support.packages import make_wheel
+from support.waiting import block_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.extended]
+
+DESCRIPTION = """\
+covey: 6
+controller: s3
+classes:
+"""
+
+CLASS = """\
+  {cls}:
+    version: 1
+    summary: For tests.
+    scope: {scope}
+    key: [Name]
+    attributes:
+      Name: {{type: string, kind: persistent, summary: Which one.}}
+      {attribute}: {{type: uint32, kind: persistent, writable: true, summary: How large it is.}}
+"""
+
+CONTROLLER = """\
+import json, pathlib
+import covey, pydantic
+
+BACKEND = pathlib.Path({backend!r})
+
+class Options(pydantic.BaseModel, extra="forbid"):
+    {option}: str = ""
+
+class Controller(covey.Controller):
+    description = "description.yaml"
+    options: Options
+
+    def directory(self, cls):
+        return BACKEND / ("buckets" if cls == "Bucket" else self.node.name)
+
+    def discover(self):
+        {on_discover}
+        for cls in ("Mount", "Bucket"):
+            for path in self.directory(cls).glob("*"):
+                yield covey.Found(cls, key={{"Name": path.name}}, {attribute}=json.loads(path.read_text())[0])
+
+    def define(self, resource, values):
+        self.set(resource, values)
+
+    def set(self, resource, values):
+        self.directory(resource.cls).mkdir(parents=True, exist_ok=True)
+        path = self.directory(resource.cls) / resource.key["Name"]
+        path.write_text(json.dumps([values["{attribute}"], {version!r}]))
+        {on_set}
+
+    def undefine(self, resource):
+        (self.directory(resource.cls) / resource.key["Name"]).unlink()
+"""
+
+
+class Lab:
+    """The backend is a directory, in which each resource has its size and the version that has set it."""
+
+    def __init__(self, cluster, directory):
+        self.nodes = [cluster[number] for number in (1, 2, 3)]
+        self.directory = directory
+        self.backend = directory / "backend"
+
+    def declare(self, version, size, attribute="Size", option="region", on_discover="pass", on_set="pass"):
+        steps = {"on_discover": on_discover, "on_set": on_set}
+        code = CONTROLLER.format(
+            backend=str(self.backend), version=version, attribute=attribute, option=option, **steps
+        )
+        scopes = {"Mount": "node", "Bucket": "cluster"}
+        classes = "".join(CLASS.format(cls=cls, scope=scope, attribute=attribute) for cls, scope in scopes.items())
+        members = {"covey_s3/__init__.py": code, "covey_s3/description.yaml": DESCRIPTION + classes}
+        entry_points = {"covey.controllers": {"s3": "covey_s3:Controller"}}
+        wheel = make_wheel(self.directory, "covey-s3", version, members, entry_points=entry_points)
+        return {
+            "logs": {"class": "Bucket", "values": {"Name": "logs", attribute: size}},
+            "mount": {"class": "Mount", "values": {"Name": "mount", attribute: size}},
+            "s3": {"class": "Plugin", "values": {"Name": "s3", "Package": {"source": str(wheel)}}},
+        }
+
+    def run(self, *arguments):
+        result = self.nodes[0].covey(*arguments)
+        print("$", *arguments, "\n", result.out, result.err)
+        return result
+
+    def apply(self, resources, *options, **sections):
+        path = self.directory / "cluster.yaml"
+        path.write_text(yaml.safe_dump({"covey": 1, "resources": resources, **sections}))
+        return self.run("cluster", "apply", str(path), "--yes", "--wait", *options)
+
+    def roll_back(self, version, *options):
+        return self.run("cluster", "rollback", str(version), "--yes", "--wait", *options)
+
+    @property
+    def versions(self):
+        return [row["version"] for node in self.nodes for row in node.call("dcm", "plugins_shipped")]
+
+    @property
+    def resources(self):
+        """The bucket, and then the mount of each node."""
+        return [tuple(json.loads(path.read_text())) for path in sorted(self.backend.glob("*/*"))]
+
+    @property
+    def settings_version(self):
+        return max(row["version"] for row in self.nodes[0].covey("cluster", "history", "-o", "json").data)
+
+    def wait_for_no_drift(self):
+        block_until(lambda: self.run("cluster", "drift").code == 0, timeout=30)
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    return Lab(cluster(3, isolation="process"), tmp_path)
+
+
+def test_resources_follow_their_plugin_forth_and_back_and_are_removed_before_it(lab):
+    first = lab.declare("1", 1)
+    assert lab.apply(first).code == 0
+    assert (lab.versions, lab.resources) == (["1"] * 3, [(1, "1")] * 4)
+    good = lab.settings_version
+    assert lab.apply(first).code == 0
+    assert lab.settings_version == good
+    assert "is_package" not in lab.run("cluster", "dump").out
+
+    added = {"more": {"class": "Bucket", "values": {"Name": "more", "Quota": 2}, "after": ["s3"]}}
+    assert lab.apply(lab.declare("2", 2, attribute="Quota") | added).code == 0
+    assert (lab.versions, lab.resources) == (["2"] * 3, [(2, "2")] * 5)
+
+    assert lab.roll_back(good, "--undefine").code == 0
+    assert (lab.versions, lab.resources) == (["1"] * 3, [(1, "1")] * 4)
+    lab.wait_for_no_drift()
+
+    assert lab.apply({}, "--prune", "--undefine").code == 0
+    assert (lab.versions, lab.resources) == ([], [])
+    lab.wait_for_no_drift()
+
+
+@pytest.mark.logs_traceback("no backend")
+def test_broken_versions_halt_and_leave_the_previous_one_running(lab):
+    fail = "raise OSError('no backend')"
+    assert lab.apply(lab.declare("0", 1, on_discover=fail)).code != 0
+    assert (lab.versions, lab.resources) == ([], [])
+    assert lab.apply(lab.declare("1", 1)).code == 0
+    good = lab.settings_version
+
+    # The new option reaches the nodes that keep the first version.
+    broken = lab.declare("2", 2, option="zone", on_set=fail)
+    assert lab.apply(broken, controllers={"s3": {"options": {"zone": "a"}}}).code != 0
+    assert (lab.versions, lab.resources) == (["1"] * 3, [(1, "1")] * 4)
+    assert len(lab.run("resource", "ls", "Mount", "-o", "json").data) == 3
+    assert lab.roll_back(good).code == 0
+
+    result = lab.apply(lab.declare("3", 3, attribute="Quota", on_set=f"if resource.cls == 'Bucket': {fail}"))
+    assert "halted on actor:s3" in result.out + result.err
+    assert lab.versions == ["3"] * 3
+    assert lab.roll_back(good).code == 0
+    assert (lab.versions, [size for size, _ in lab.resources]) == (["1"] * 3, [1] * 4)
+    lab.wait_for_no_drift()
