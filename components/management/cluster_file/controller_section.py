@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
@@ -41,6 +41,18 @@ class ControllerSection(Section):
         return as_entry(entry)
 
 
+class PlannedEntries(NamedTuple):
+    """The section before and after an apply, and the names that the file has, even with invalid entries."""
+
+    before: ControllerEntries
+    after: ControllerEntries
+    listed: set[str]
+
+    def is_changed(self, name: str) -> bool:
+        """Return whether a controller gets other settings."""
+        return self.before.get(name, {}) != self.after.get(name, {})
+
+
 class ControllerPlanner(SectionPlanner):
     """Plans the section with the options of the installed controllers as its model."""
 
@@ -65,11 +77,13 @@ class ControllerPlanner(SectionPlanner):
             plan.effects += await self._find_pending_restarts(after[SECTION])
         return plan
 
-    async def read_entries(self, file: ClusterFile, plan: Plan) -> tuple[ControllerEntries, ControllerEntries]:
-        """Return the section as it is, and as a file would leave it. The plan then fails if it changes meanwhile."""
+    async def read_entries(self, file: ClusterFile, plan: Plan) -> PlannedEntries:
+        """Return what a file would do to the section. The plan then fails if the section changes meanwhile."""
         current = await self.read()
         plan.compare[self._section.guard] = current.guard_revision
-        return current.stored[SECTION].values, current.updated(await self._parse(file, current), file)[SECTION]
+        parsed = await self._parse(file, current)
+        after = current.updated(parsed, file)[SECTION]
+        return PlannedEntries(current.stored[SECTION].values, after, set(parsed.written.get(SECTION, ())))
 
     async def _parse(self, file: ClusterFile, current: StoredSections) -> Sections:
         folder, stored = self._local_node.settings.sections["folder"], current.stored[SECTION].values

@@ -15,6 +15,7 @@ from covey.components.dcm.node_transactions import Transaction
 from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
+from covey.components.management.cluster_file.shipping.descriptions import DESCRIPTIONS_PREFIX
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, decode_changes
 from covey.components.management.declared.store.content_store import (
@@ -182,9 +183,8 @@ class ContentCollector:
         deleted = references[:MAX_DELETIONS]
         if not deleted:
             return
-        deletions = [
-            {"op": "delete", "key": prefix + each} for each in deleted for prefix in (DATA_PREFIX, SIZES_PREFIX)
-        ]
+        prefixes = (DATA_PREFIX, SIZES_PREFIX, DESCRIPTIONS_PREFIX)  # Only a manifest has descriptions.
+        deletions = [{"op": "delete", "key": prefix + each} for each in deleted for prefix in prefixes]
         transaction = Transaction(
             compare=[{"key": key, "mod_revision": revision} for key, revision in guards.items()],
             then=[*deletions, {"op": "put", "key": COLLECTED_KEY, "value": {}}],

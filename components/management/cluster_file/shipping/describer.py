@@ -1,4 +1,4 @@
-"""Finds out what a version of a plugin provides: from the registry, or by having a node try its code."""
+"""Has a node try a version of a plugin, and turns the result into its description or into errors."""
 
 import json
 from collections.abc import Mapping
@@ -23,10 +23,10 @@ TRIAL_TIMEOUT_SECONDS = 120.0
 
 
 class Settings(NamedTuple):
-    """A plugin's entry of the section `controllers` after an apply. `is_changed` means that the file has it."""
+    """A plugin's entry of the section `controllers` after an apply. `is_listed` means that the file has one."""
 
     entry: dict[str, Any]
-    is_changed: bool
+    is_listed: bool
 
 
 @dataclass
@@ -34,6 +34,7 @@ class Outcome:
     """The `description` of a plugin, or None if there are errors. `findings` are those that have a position already."""
 
     description: PluginDescription | None = None
+    knows_classes: bool = True
     problems: list[Problem] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -54,14 +55,14 @@ async def try_plugin(
         message = f"no online node can import {subject}, so its classes and options cannot be checked"
         return Outcome(problems=[plugin.problem(message, "bring one of its nodes online")])
     node = next((each for each in able if each in plugin.nodes), able[0])
-    text = file.text if settings.is_changed else json.dumps({CONTROLLERS: {plugin.name: settings.entry}})
+    stored = json.dumps({CONTROLLERS: {plugin.name: settings.entry}}, ensure_ascii=False) if settings.entry else ""
     order = TrialOrder(
         manifest=manifest,
         name=plugin.name,
         planner=local_node.require_replica().node.number,
         is_selected=node in plugin.nodes,
         settings=settings.entry,
-        text=text if settings.entry else "",
+        text=file.text if settings.is_listed else stored,
         file=file.name,
     )
     number = next(number for number, each in local_node.nodes.items() if each.name == node)
@@ -72,22 +73,26 @@ async def try_plugin(
 
     trial = result.controller or Trial()
     outcome = _report_trial(plugin, trial, settings, f"{subject} on {node}")
+    if not result.knows_classes:
+        outcome.knows_classes = False
+        outcome.warnings.append(f"the classes of {subject} were not checked, since no online node would run it")
     if not (outcome.problems or outcome.findings):
+        is_complete = order.is_selected and result.knows_classes
         outcome.description = PluginDescription(
             package=manifest.name,
             version=manifest.version,
             has_controller=result.controller is not None,
             classes=trial.classes,
             sections=result.sections,
-            settings_digest=digest_of(settings.entry) if order.is_selected else "",
+            settings_digest=digest_of(settings.entry) if is_complete else "",
         )
     return outcome
 
 
 def _report_trial(plugin: DeclaredPlugin, trial: Trial, settings: Settings, subject: str) -> Outcome:
-    """Place what a controller has objected to. Options that the file leaves as they are have no position in it."""
+    """Place what a controller has objected to. Options that the file omits have no position in it."""
     outcome = Outcome()
-    if settings.is_changed:
+    if settings.is_listed:
         outcome.findings += trial.findings
     else:
         for finding in trial.findings:
@@ -99,7 +104,7 @@ def _report_trial(plugin: DeclaredPlugin, trial: Trial, settings: Settings, subj
             outcome.warnings.append("; ".join(filter(None, (f"{subject}: {problem.message}", problem.hint))))
             continue
         error = plugin.problem(f"{subject} would not start: {problem.message}", problem.hint)
-        if settings.is_changed and problem.path:
+        if settings.is_listed and problem.path:
             error = error._replace(path=(CONTROLLERS, plugin.name, "options", *problem.path))
         outcome.problems.append(error)
     return outcome

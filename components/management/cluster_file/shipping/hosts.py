@@ -57,8 +57,6 @@ def list_host_obstacles(name: str, manifest: Manifest, host: Host) -> Iterator[O
         yield Obstacle("`isolation: inline` allows no process for a shipped plugin", USE_PIP)
     other = host.installed.get(name)
     if other is not None and canonicalize_name(other) != canonicalize_name(manifest.name):
-        yield Obstacle(
-            f"the package {other} already has a plugin '{name}'", f"uninstall {other}, or rename one of them"
-        )
+        yield Obstacle(f"the package {other} already has a plugin '{name}'", "uninstall it, or rename one of them")
     for misfit in find_misfits(manifest, host.platform):
         yield Obstacle(misfit)

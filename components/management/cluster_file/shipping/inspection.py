@@ -29,6 +29,8 @@ class PackageTrial(msgspec.Struct, frozen=True):
     hint: str = ""
     controller: Trial | None = None
     sections: list[str] = []
+    knows_classes: bool = True
+    """False for a controller with `describe()`, unless it would run on the node."""
 
 
 def inspect_package(request: PackageRequest) -> PackageTrial:
@@ -53,8 +55,7 @@ def inspect_package(request: PackageRequest) -> PackageTrial:
     if trial.load_failure:
         trial = Trial(problems=[OptionProblem((), trial.load_failure)])
     elif trial.problems and not request.runs:
-        problem = OptionProblem((), "only a node that runs it can tell its classes", severity="warning")
-        trial = Trial(problems=[problem])
+        return msgspec.structs.replace(result, controller=Trial(), knows_classes=False)
     return msgspec.structs.replace(result, controller=trial)
 
 

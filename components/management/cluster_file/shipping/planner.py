@@ -5,7 +5,7 @@ description is stored for that version with those options.
 """
 
 import asyncio
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Collection, Iterator, MutableMapping
 from dataclasses import dataclass, field
 
 import msgspec
@@ -13,13 +13,14 @@ from covey.bus.messages import Role
 from covey.components.client.features import require_feature
 from covey.components.dcm.node.state import LocalNode
 from covey.components.interfaces.resources import call_resources
-from covey.components.management.cluster_file.controller_section import ControllerPlanner
+from covey.components.management.cluster_file.controller_section import ControllerPlanner, PlannedEntries
 from covey.components.management.cluster_file.controller_settings import digest_of
 from covey.components.management.declared.store.content_store import TRANSFER_TIMEOUT_SECONDS
 from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.sections.plan import ClusterFile, Plan, PlannedClass, PlannedPlugin
 from covey.components.sections.section import locate_problems
 from covey.config.capabilities import PACKAGES
+from covey.config.cluster_file import read_outline
 from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Problem
 from covey.controllers.packages.manifest import PLUGIN_CLASS, Manifest, decode_manifest
@@ -73,18 +74,19 @@ class PluginPlanner:
         self._problems: list[Problem] = []
         self._hosts: dict[str, Host] = {}
 
-    async def plan(self, declared: DeclaredPlugins) -> Shipment:
-        """Return the shipment. Raises Denied unless the caller may change the plugins that the file changes."""
+    async def plan(self, declared: DeclaredPlugins, sections: Collection[str]) -> Shipment:
+        """Plan a file of which this node serves `sections`. Raises Denied unless the caller may change its plugins."""
         if declared.changed and self._file.role < Role.ADMIN:
             names = format_some([f"resources/{name}" for name in sorted(declared.changed)])
             message = f"planning or changing a {PLUGIN_CLASS} requires the role admin; nothing was changed"
             raise Denied(message, f"an admin must apply the changes of {names}")
         self._problems += declared.problems
         await self._require_feature([each for each in declared.after if each.declaration in declared.changed])
+        entries = await self._controllers.read_entries(self._file, self._shipment.plan)
         if not self._problems:
-            await self._describe_all(declared)
-        if not self._problems:
-            await self._add_classes()
+            await self._describe_all(declared, entries)
+            await self._add_classes(entries)
+            await self._check_sections(sections)
         self._shipment.plan.findings += await locate_problems(self._file, self._problems)
         return self._shipment
 
@@ -96,7 +98,7 @@ class PluginPlanner:
         except Refused as error:
             self._problems.append(changed[0].problem(error.message, error.hint))
 
-    async def _describe_all(self, declared: DeclaredPlugins) -> None:
+    async def _describe_all(self, declared: DeclaredPlugins, entries: PlannedEntries) -> None:
         """Fill in the shipment's descriptions, and check the plugins that change."""
         shipment = self._shipment
         references = {each.reference for each in (*declared.before, *declared.after)}
@@ -104,23 +106,20 @@ class PluginPlanner:
         for plugin in declared.before:
             if description := stored[plugin.reference].get(plugin.name):
                 shipment.before[plugin] = description
-        old_entries, entries = await self._controllers.read_entries(self._file, shipment.plan)
         for plugin in declared.after:
-            entry = entries.get(plugin.name, {})
-            settings = Settings(entry, entry != old_entries.get(plugin.name, {}))
-            description = stored[plugin.reference].get(plugin.name)
-            is_changing = plugin not in shipment.before or settings.is_changed
+            of_package = stored[plugin.reference]
+            description = of_package.get(plugin.name)
+            is_changing = plugin not in shipment.before or entries.is_changed(plugin.name)
             if is_changing and self._file.role >= Role.ADMIN:  # The section `controllers` refuses an operator's change.
                 shipment.changing.append(plugin)
+                settings = Settings(entries.after.get(plugin.name, {}), plugin.name in entries.listed)
                 description = await self._describe(plugin, settings, description)
             if description is None:
                 continue
             shipment.after[plugin] = description
-            if description != stored[plugin.reference].get(plugin.name):
-                stored[plugin.reference][plugin.name] = description
-                shipment.plan.put[DESCRIPTIONS_PREFIX + plugin.reference] = msgspec.to_builtins(
-                    stored[plugin.reference]
-                )
+            if description != of_package.get(plugin.name):
+                of_package[plugin.name] = description
+                shipment.plan.put[DESCRIPTIONS_PREFIX + plugin.reference] = msgspec.to_builtins(of_package)
 
     async def _describe(
         self, plugin: DeclaredPlugin, settings: Settings, stored: PluginDescription | None
@@ -141,6 +140,9 @@ class PluginPlanner:
         self._problems += outcome.problems
         self._shipment.plan.findings += outcome.findings
         self._shipment.plan.warnings += outcome.warnings
+        if outcome.description and not outcome.knows_classes:  # It is taken to keep those that it has.
+            earlier = [each.classes for other, each in self._shipment.before.items() if other.name == plugin.name]
+            return msgspec.structs.replace(outcome.description, classes=next(iter(earlier), []))
         return outcome.description
 
     async def _read_manifest(self, plugin: DeclaredPlugin) -> Manifest | None:
@@ -160,24 +162,44 @@ class PluginPlanner:
         self._problems += [plugin.problem(*obstacle) for obstacle in obstacles]
         return not obstacles
 
-    async def _add_classes(self) -> None:
+    async def _add_classes(self, entries: PlannedEntries) -> None:
         """Tell the planners of the classes that the nodes do not have yet: the changing ones, and a rollout's."""
         shipment, resources = self._shipment, call_resources(self._bus)
         shipment.running = {each.cls: each.controller for each in (await resources.classes()).items}
         self._problems += _find_clashes(shipment)
         unfinished = (await resources.rollout_status()).unfinished or ()
+        remaining: set[str] = set()
         for plugin, description in shipment.after.items():
+            if not entries.after.get(plugin.name, {}).get("enabled", True):
+                continue
+            remaining |= description.class_names
             if plugin in shipment.changing or plugin.declaration in unfinished:
                 for cls in description.classes:
                     known = shipment.plan.classes.get(cls["name"], PlannedClass(cls))
                     shipment.plan.classes[cls["name"]] = PlannedClass(known.description, known.nodes + plugin.nodes)
-        # The classes of a plugin that is dropped are left out. It runs until their resources have been removed.
-        staying = {plugin.name for plugin in shipment.after}
-        earlier = {
-            cls for plugin, each in shipment.before.items() if plugin.name in staying for cls in each.class_names
-        }
-        later = {cls for each in shipment.after.values() for cls in each.class_names}
-        shipment.plan.removed_classes = sorted(earlier - later)
+        # A plugin that is only dropped is left out, since it runs until its resources have been removed.
+        changing = {plugin.name for plugin in shipment.changing}
+        removed: set[str] = set()
+        for plugin, description in shipment.before.items():
+            if plugin.name in changing or entries.is_changed(plugin.name):
+                removed |= description.class_names - remaining
+        shipment.plan.removed_classes = sorted(removed)
+
+    async def _check_sections(self, served: Collection[str]) -> None:
+        """Report the file's sections that shipped components serve. Only a running one can plan its section."""
+        plugins = {section: plugin for plugin, each in self._shipment.after.items() for section in each.sections}
+        if not plugins or self._file.is_single_command:
+            return
+        outline = await asyncio.to_thread(read_outline, self._file.text, self._file.name, plugins)
+        for section in outline.sections:
+            plugin = plugins[section]
+            if section not in served:
+                message = f"the section '{section}' needs the plugin {plugin.name}, which does not run on this node"
+                hint = "apply the plugin without that section first, and then the section on one of its nodes"
+                self._problems.append(plugin.problem(message, hint))
+            elif plugin not in self._shipment.before:
+                warning = f"the section '{section}' was checked by the version of {plugin.name} that runs now"
+                self._shipment.plan.warnings.append(warning)
 
 
 def _find_clashes(shipment: Shipment) -> Iterator[Problem]:

@@ -1,6 +1,10 @@
-"""The two places at which an apply deals with shipped plugins: before its sections are planned, and afterwards."""
+"""The two places at which an apply deals with shipped plugins: before its sections are planned, and afterwards.
+
+Most nodes never plan a file, so the other modules of this package are imported on first use.
+"""
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from covey.components.dcm.node.state import LocalNode
 from covey.components.management.cluster_file.controller_section import ControllerPlanner
@@ -10,9 +14,8 @@ from covey.components.sections.section import locate_problems
 from covey.components.sections.service import revision_of
 from covey.config.loading.findings import Finding
 
-from .declared_plugins import read_plugins
-from .planner import PluginPlanner, RecentTrials, Shipment
-from .uses import UseCheck
+if TYPE_CHECKING:
+    from .planner import RecentTrials, Shipment
 
 
 class Shipping:
@@ -24,14 +27,17 @@ class Shipping:
         self._recent: RecentTrials = {}
 
     async def plan(self, file: ClusterFile, sections: Collection[str]) -> Shipment:
-        """Return the plugins of a file that has these sections. Raises Denied."""
+        """Return the plugins of a file. `sections` are those of its sections that this node serves. Raises Denied."""
+        from .declared_plugins import read_plugins
+        from .planner import PluginPlanner, Shipment
+
         bus = self._local_node.bus
         labels = {node.name: node.labels for node in self._local_node.nodes.values()}
         guard = await revision_of(bus, GUARD_KEY)
         declared = await read_plugins(bus, file, labels, has_section=SECTION in sections)
         if not (declared.before or declared.changed):
             return Shipment()
-        shipment = await PluginPlanner(self._local_node, self._controllers, self._recent, file).plan(declared)
+        shipment = await PluginPlanner(self._local_node, self._controllers, self._recent, file).plan(declared, sections)
         shipment.plan.compare[GUARD_KEY] = guard
         return shipment
 
@@ -39,4 +45,6 @@ class Shipping:
         """Return the errors that the plugins cause in the valid plan of a whole file, and add the warnings to it."""
         if not plan.changes or not (shipment.before or shipment.after):
             return []
+        from .uses import UseCheck
+
         return await locate_problems(file, await UseCheck(self._local_node, plan, shipment).run())

@@ -18,7 +18,7 @@ from covey.controllers.packages.manifest import Manifest
 from covey.controllers.packages.platform import Platform, read_platform
 from covey.controllers.packages.store import unpack
 from covey.controllers.runtime.trial import TrialRequest
-from covey.errors import Failed, PluginError
+from covey.errors import Failed, KeyNotFound, PluginError
 from covey.plugins.discovery import find_plugins
 
 from .inspection import HOOKS_GROUP, PackageRequest, PackageTrial, inspect_package
@@ -75,7 +75,7 @@ class PackageTrialHandlers:
         try:
             request = self._make_request(order, await self._unpack(order))
             return await call_in_new_process(inspect_package, request)
-        except (Failed, PluginError, OSError) as error:
+        except (Failed, KeyNotFound, PluginError, OSError) as error:
             return PackageTrial(getattr(error, "message", str(error)))
 
     async def _unpack(self, order: TrialOrder) -> str:

@@ -115,9 +115,12 @@ class UseCheck:
 
     def _check_services(self, services: Mapping[str, Any]) -> Iterator[Problem]:
         """Failover's workers load controllers from the node's environment, and keep their code."""
+        names = {plugin.name for plugin in self._shipment.after}
+        # A controller with `describe()` may have found further classes since it was tried.
+        shipped = self._plugins.keys() | {cls for cls, name in self._shipment.running.items() if name in names}
         for name, service in services.items():
             uses = [each for field in ("resources", "checks", "requires") for each in service.get(field, ())]
-            for cls in sorted({each["class"] for each in uses} & self._plugins.keys()):
+            for cls in sorted({each["class"] for each in uses} & shipped):
                 message = f"the failover service {name} cannot use the class {cls}, whose plugin the cluster ships"
                 if self._is_written(failover.SERVICES, name):
                     yield Problem(("failover", name), "cluster.refused", message, USE_PIP, at_key=True)

@@ -142,11 +142,20 @@ class NodePreview:
             # A node previews a class that requires an admin only with an approval, which an operator's entry lacks.
             old = {name: replace(each, approval=each.approval or "given") for name, each in old.items()}
         new = _concerning(node, self._apply.after)
+        lacking = self._list_unshipped_classes(node)
+        new = {name: each for name, each in new.items() if each.nodes or each.cls not in lacking}
         new |= {
             name: each.for_node(node).resolve(self._values.get(node, {})) for name, each in new.items() if each.sources
         }
         rows = await self._ask(node, old, new)
         return [row if self._may_see_previews(row.cls) else _without_host_details(row) for row in rows]
+
+    def _list_unshipped_classes(self, node: str) -> set[str]:
+        """Return the classes of shipped plugins that a node neither has now nor gets."""
+        plugins, number = self._file.plugins, self._apply.nodes_and_actors[node]
+        shipped = {cls["name"] for plugin in plugins for cls in plugin.classes}
+        own = {cls["name"] for plugin in plugins if node in plugin.nodes for cls in plugin.classes}
+        return {cls for cls in shipped - own if number not in self._apply.variants.nodes(cls)}
 
     def _may_see_previews(self, cls: str) -> bool:
         """Return whether the caller's role is known to allow changes of a class, in all its versions."""
