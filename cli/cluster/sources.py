@@ -54,7 +54,8 @@ async def expand_dump(session: Session, data: dict[str, Any], directory: Path | 
         else:
             place.holder[place.attribute] = text
             remaining -= size
-    _write_files(files)
+    if directory is not None:
+        _write_files(directory, files)
     make_output_private()
     if unexpanded:
         reason = "their classes or contents are unavailable" if directory else "pass --files DIR to get them too"
@@ -88,14 +89,15 @@ def _path_from_output(path: Path) -> str:
     return os.path.relpath(path, output.parent) if output.is_file() else str(path)
 
 
-def _write_files(files: Mapping[Path, bytes]) -> None:
+def _write_files(directory: Path, files: Mapping[Path, bytes]) -> None:
     """Create private files. None is written if one would replace something else, such as an edited source."""
     try:
         new = {path: data for path, data in files.items() if not (path.is_file() and path.read_bytes() == data)}
         if taken := [path for path in new if os.path.lexists(path)]:
             raise Refused(f"{taken[0]} exists with another content", "remove it, or choose another directory")
         for path, data in new.items():
-            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            directory.mkdir(0o700, parents=True, exist_ok=True)
+            path.parent.mkdir(0o700, exist_ok=True)
             write_atomic(path, data, mode=0o600, replace=False)
         for path in files.keys() - new.keys():
             if path.stat().st_mode & 0o077:

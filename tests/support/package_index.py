@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-BACKEND = '''
+BACKEND = """
 import os, tomllib, zipfile
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
         for name in sorted(files):
             archive.writestr(zipfile.ZipInfo(name), files[name])
     return f"{stem}-py3-none-any.whl"
-'''
+"""
 
 USER, PASSWORD = "deploy", "s3cr3t-word"
 
@@ -64,7 +64,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(401)
         elif kind == "files":
             self._respond(200, (self.server.directory / name).read_bytes())
-        elif wheels := sorted(self.server.directory.glob(f"{name.replace('-', '_')}-*.whl")):
+        elif wheels := sorted(self.server.directory.glob(f"{name.replace('-', '_')}-*")):
             self._respond(200, "".join(f'<a href="/files/{each.name}">{each.name}</a>' for each in wheels).encode())
         else:
             self._respond(404)

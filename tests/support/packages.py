@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import re
 import zipfile
 from pathlib import Path
 
@@ -15,6 +16,8 @@ def make_wheel(directory, name, version, files, *, requires=(), entry_points=Non
     info = f"{stem}.dist-info"
     metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
     metadata += [f"Requires-Dist: {requirement}" for requirement in requires]
+    extras = {extra for requirement in requires for extra in re.findall(r"extra == '(\w+)'", requirement)}
+    metadata += [f"Provides-Extra: {extra}" for extra in sorted(extras)]
     members = dict(files)
     members[f"{info}/METADATA"] = "\n".join(metadata) + "\n"
     members[f"{info}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: {tag}\n"

@@ -1,9 +1,10 @@
 """Builds one package for one platform."""
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Protocol
 
 import msgspec
 from covey.bus.threads import run_detached
@@ -23,13 +24,20 @@ from .selection import Selection, select_wheels
 from .tool_choice import find_uv
 from .tools import Pip, Request, Uv
 from .wheels import WheelFile, check_size
-from .workspace import Workspace
+from .workspace import ToolFailed, Workspace
 
 USE_UV = "install uv, and give it your index settings if pip has some"
 
 
+class Reporter(Protocol):
+    """The part of an `Operation` that a build reports to."""
+
+    def report_state(self, summary: str) -> None: ...
+    def report_warning(self, text: str) -> None: ...
+
+
 async def build_package(
-    origin: Origin, platform: Platform, previous: Manifest | None, directory: Path, report: Callable[[str], None]
+    origin: Origin, platform: Platform, previous: Manifest | None, directory: Path, reporter: Reporter
 ) -> Built:
     """Build a package. Raises Failed.
 
@@ -41,9 +49,13 @@ async def build_package(
     try:
         uv = await run_detached(lambda: find_uv(directory), "build")
         with TemporaryDirectory(prefix="covey-build-") as scratch:
-            workspace = Workspace(Path(scratch), report)
+            workspace = Workspace(Path(scratch), reporter.report_state)
             tool = Uv(workspace, uv, directory, platform) if uv else Pip(workspace)
             return await _Build(origin, platform, tool).run(previous)
+    except ToolFailed as error:
+        # A problem of a cluster file has only one line.
+        reporter.report_warning("\n    ".join([f"{error.name} has failed with this output:", *error.output]))
+        raise Failed(error.summarize(), _describe_versions(error.summarize(), platform)) from None
     except OSError as error:
         raise Failed(f"cannot build the package: {error}") from None
 
@@ -94,19 +106,9 @@ class _Build:
         return wheel, str(path)
 
     async def _collect(self, target: str) -> dict[str, WheelFile]:
-        try:
-            wheels = await self._tool.collect(
-                Request(target, (self._locked or {}) | self._placeholders, with_libraries=True)
-            )
-        except Failed as error:
-            raise Failed(error.message, error.hint or self._describe_versions(error.message)) from None
+        constraints = (self._locked or {}) | self._placeholders
+        wheels = await self._tool.collect(Request(target, constraints, with_libraries=True))
         return {wheel.name: wheel for wheel in wheels}
-
-    def _describe_versions(self, output: str) -> str:
-        """Return the nodes' versions of those libraries that a tool's output names."""
-        words = {canonicalize_name(word) for word in re.findall(r"[\w-]+", output)}
-        versions = [f"{name} {self._platform.versions[name]}" for name in self._placeholders if name in words]
-        return f"a plugin uses the nodes' own {', '.join(versions)}" if versions else ""
 
     def _digest_requirements(self, project: WheelFile) -> str:
         """Return a digest of everything in the origin that decides which libraries it gets."""
@@ -158,6 +160,13 @@ class _Build:
             if isinstance(self._tool, Pip):
                 hint = f"pip collects wheels only for this machine; {hint}, or {USE_UV}"
         raise Failed("; ".join(problems), hint)
+
+
+def _describe_versions(causes: str, platform: Platform) -> str:
+    """Return the nodes' versions of those libraries that the causes of a failure name."""
+    words = {canonicalize_name(word) for word in re.findall(r"[\w-]+", causes)}
+    versions = [f"{name} {version}" for name, version in platform.versions.items() if name in words]
+    return f"a plugin uses the nodes' own {', '.join(versions)}" if versions else ""
 
 
 def _refuse_provided(name: str) -> None:

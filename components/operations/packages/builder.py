@@ -120,7 +120,7 @@ class Builder:
         self._operation.report_state(f"building the package of {place.name}")
         try:
             with self._operation.pausing_timeout():
-                return await build_package(origin, platform, previous, self._directory, self._operation.report_state)
+                return await build_package(origin, platform, previous, self._directory, self._operation)
         except Failed as error:
             self._failures[key] = error
             raise

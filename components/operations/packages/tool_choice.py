@@ -36,7 +36,9 @@ def find_uv(directory: Path) -> str | None:
 
 def _find_uv_settings(directory: Path) -> Iterator[str]:
     """Yield the variables and files that tell uv where to find packages."""
-    variables = (f"UV_{key.upper().replace('-', '_')}" for key in (*UV_INDEX_KEYS, "index", "default-index", "config-file"))
+    variables = (
+        f"UV_{key.upper().replace('-', '_')}" for key in (*UV_INDEX_KEYS, "index", "default-index", "config-file")
+    )
     yield from filter(os.environ.get, variables)
     user = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")  # noqa: PTH111 (it never raises)
     system = (os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")

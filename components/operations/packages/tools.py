@@ -33,7 +33,7 @@ class Pip:
     workspace: Workspace
 
     async def collect(self, request: Request) -> list[WheelFile]:
-        """Return the wheels of a request. Raises Failed."""
+        """Return the wheels of a request. Raises ToolFailed or Failed."""
         output = Path(mkdtemp(dir=self.workspace.directory))
         command = [sys.executable, "-P", "-m", "pip", "wheel", f"--wheel-dir={output}", "--no-input"]
         command += ["--disable-pip-version-check", "--progress-bar=off", *_list_arguments(self.workspace, request)]
@@ -51,7 +51,7 @@ class Uv:
     platform: Platform
 
     async def collect(self, request: Request) -> list[WheelFile]:
-        """Return the wheels of a request. Raises Failed."""
+        """Return the wheels of a request. Raises ToolFailed or Failed."""
         output = Path(mkdtemp(dir=self.workspace.directory))
         command = [self.program, "pip", "install", f"--target={output}", f"--python={sys.executable}"]
         command += ["--no-editable", "--no-compile-bytecode", "--link-mode=copy", *_describe_target(self.platform)]

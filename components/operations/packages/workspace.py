@@ -10,7 +10,6 @@ from pathlib import Path
 
 import psutil
 from covey.bus.threads import run_detached
-from covey.errors import Failed
 
 from .history import without_git_location
 
@@ -18,12 +17,26 @@ BUILD_DATE = "315532800"
 """1980, the earliest date in a zip file. With a fixed date, equal sources give equal wheels."""
 
 PROGRESS_SECONDS = 3.0
-MAX_SHOWN_LINES = 25
+MAX_SHOWN_LINES = 40
 MAX_LINE_CHARACTERS = 500
 
+_CAUSE = re.compile(r"(ERROR|Error|error|cause): (?!ResolutionImpossible|subprocess-exited)| depends on ")
 _URL_USER = re.compile(r"(?<=://)[^/\s]*@")
 _URL_QUERY = re.compile(r"(https?://[^\s?]*\?)\S+")
 _TERMINAL_CONTROL = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+class ToolFailed(Exception):
+    """The program `name` has failed. `output` has its last lines, without credentials."""
+
+    def __init__(self, name: str, output: list[str]) -> None:
+        self.name = name
+        self.output = output
+
+    def summarize(self) -> str:
+        """Return one line with those of the output that look like causes."""
+        causes = [line.strip() for line in self.output if _CAUSE.search(line)] or self.output[-1:]
+        return f"{self.name} cannot build the package: {' '.join(causes)[:MAX_LINE_CHARACTERS]}"
 
 
 class Workspace:
@@ -51,7 +64,7 @@ class Workspace:
             raise
 
     async def run(self, name: str, command: Sequence[str], cwd: Path | None = None) -> None:
-        """Run the program `name`. Raises Failed with the end of its output."""
+        """Run the program `name`. Raises ToolFailed."""
         with self._log.open("wb") as log:
             process = self._start(command, cwd, log.fileno())
         waiting = asyncio.create_task(run_detached(process.wait, "build"))
@@ -63,8 +76,7 @@ class Workspace:
                 _kill_tree(process.pid)
                 await waiting
         if process.returncode:
-            lines = [f"    {line}" for line in self._read_output()[-MAX_SHOWN_LINES:]]
-            raise Failed("\n".join([f"{name} cannot build the package:", *lines]))
+            raise ToolFailed(name, self._read_output()[-MAX_SHOWN_LINES:])
 
     def _start(self, command: Sequence[str], cwd: Path | None, output: int) -> subprocess.Popen[bytes]:
         # uvloop's subprocesses take no umask, and the modes of the files in a wheel depend on it.

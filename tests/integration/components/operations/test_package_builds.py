@@ -4,10 +4,13 @@ import asyncio
 import hashlib
 import io
 import os
+import shutil
 import subprocess
 import tempfile
 import zipfile
+from importlib.metadata import distribution
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -52,15 +55,18 @@ def index(tool, tmp_path, monkeypatch):
     assert not list((tmp_path / "scratch space").iterdir())
 
 
-async def build(source, previous=None, platform=PLATFORM):
+async def build(source, previous=None, platform=PLATFORM, reporter=None):
     origin = read_requirement(source) if isinstance(source, str) else read_source(source)
-    return await build_package(origin, platform, previous, Path(tempfile.gettempdir()), lambda text: None)
+    return await build_package(origin, platform, previous, Path(tempfile.gettempdir()), reporter or Mock())
 
 
 async def refusal(source, **options):
+    """Return all that a failed build tells the user."""
+    reporter = Mock()
     with pytest.raises(Failed) as caught:
-        await build(source, **options)
-    return f"{caught.value.message}\n{caught.value.hint}"
+        await build(source, reporter=reporter, **options)
+    assert "\n" not in caught.value.message
+    return f"{caught.value.message}\n{caught.value.hint}\n{reporter.mock_calls}"
 
 
 def list_versions(built):
@@ -98,6 +104,16 @@ async def test_a_requirement_that_excludes_a_nodes_library_names_its_version(ind
 
 @pytest.mark.extended
 @with_both_tools
+async def test_no_index_is_asked_for_covey_by_the_builds_of_libraries(index, tmp_path):
+    for name, build_requires in (("inner", ["covey"]), ("outer", ["covey", "inner"])):
+        make_project(tmp_path / f"{name}-1.0", name=name, build_requires=build_requires)
+        shutil.make_archive(index.directory / f"{name}-1.0", "gztar", tmp_path, f"{name}-1.0")
+    wheel = make_wheel(tmp_path, "demo", "1", {}, requires=["outer"])
+    assert list_versions(await build(wheel)) == ["demo-1", "outer-1.0"]
+
+
+@pytest.mark.extended
+@with_both_tools
 async def test_a_build_requirement_that_excludes_the_nodes_covey_fails(index, tmp_path):
     assert "covey" in await refusal(make_project(tmp_path / "demo", build_requires=["covey>=99"]))
 
@@ -108,14 +124,14 @@ async def test_a_requirement_with_extras_unpacks_on_a_node(index, tmp_path):
     files = {"demo.py": "def main(): pass\n", "demo-2.1.data/scripts/tool": "#!/bin/sh\n"}
     scripts = {"console_scripts": {"demo": "demo:main"}}
     make_wheel(index.directory, "demo", "2.1", files, requires=["lib; extra == 'more'"], entry_points=scripts)
-    make_wheel(index.directory, "lib", "1", {"lib/__init__.py": "", "lib/a,b.txt": "data"})
+    make_wheel(index.directory, "lib", "1", {"lib/__init__.py": "", "lib/a b.txt": "data"})
 
     built = await build("Demo[more]==2.1")
 
     assert list_versions(built) == ["demo-2.1", "lib-1"]
     assert "bin/demo" not in open_project_wheel(built).namelist()
     site = unpack(built.manifest, built.chunks.__getitem__, str(tmp_path))
-    assert (site / "lib/a,b.txt").read_text() == "data"
+    assert (site / "lib/a b.txt").read_text() == "data"
     assert (site / "bin/tool").exists()
     assert (await build("Demo[more]==2.1")).manifest == built.manifest
 
@@ -138,9 +154,11 @@ async def test_libraries_stay_until_the_requirements_change(index, tmp_path):
 
 @pytest.mark.extended
 @with_both_tools
-async def test_equal_sources_give_equal_wheels_with_setuptools(index, tmp_path, monkeypatch):
-    monkeypatch.setenv("PIP_NO_BUILD_ISOLATION", "0")  # pip reads this as "do not isolate".
-    monkeypatch.setenv("UV_NO_BUILD_ISOLATION", "1")
+async def test_equal_sources_give_equal_wheels_with_setuptools(index, tmp_path):
+    installed = distribution("setuptools")
+    files = {str(file): file.read_binary() for file in installed.files if file.suffix not in (".pyc", "")}
+    files |= {str(file): file.read_binary() for file in installed.files if "_vendor" in file.parts and not file.suffix}
+    make_wheel(index.directory, "setuptools", installed.version, files)
     manifests = []
     for name, mode in (("first", 0o644), ("second", 0o600)):
         project = tmp_path / name
@@ -275,7 +293,7 @@ async def test_a_build_that_reads_git_sees_the_tags_and_a_clean_tree(index, tmp_
     make_wheel(index.directory, "some-scm", "1", {})
     project = make_project(tmp_path / "repository" / "demo", build_requires=["some-scm"])
     (tmp_path / "repository" / "README").write_text("")
-    code = "import subprocess; Path('src/tag').write_bytes(subprocess.check_output('git describe --tags --dirty'.split()))"
+    code = "os.system('git describe --tags --dirty > src/tag')"
     (project / "before_build.py").write_text(code)
     git = "git -c user.name=a -c user.email=a@b.example"
     script = f"git init -q && git add . && {git} commit -qm first && git tag v7"
