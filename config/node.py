@@ -72,6 +72,9 @@ OptionsOf = Callable[[str], type[BaseModel] | None]
 ClusterControllers = Callable[[Path], Collection[str]]
 """Returns the controllers that have settings in the cluster of the node with this state directory."""
 
+ShippedPlugins = Callable[[Path], Collection[str]]
+"""Returns the plugins that the cluster has shipped to the node with this state directory."""
+
 ComponentModels = Mapping[str, type[BaseModel] | None]
 """The options model, if any, of each installed plugin component."""
 
@@ -359,7 +362,8 @@ class Checks(TypedDict, total=False):
     `controllers`, `components` and `identity_sources` list what is installed, `check_key` validates the key file, and
     `options_of` supplies controller option models. The options of the `cluster_controllers` may be incomplete, because
     they only override those of the cluster. `check_middleware` returns an error if a name cannot be used.
-    With `allows_missing_plugins`, settings for a plugin that is not installed are only a warning.
+    With `allows_missing_plugins`, settings for a plugin that is not installed are only a warning. The
+    `shipped_plugins` count as installed.
     """
 
     controllers: Collection[str] | None
@@ -369,6 +373,7 @@ class Checks(TypedDict, total=False):
     check_middleware: MiddlewareCheck | None
     options_of: OptionsOf | None
     cluster_controllers: ClusterControllers | None
+    shipped_plugins: ShippedPlugins | None
     allows_missing_plugins: bool | None
 
 
@@ -516,7 +521,7 @@ def _uninstalled_plugins(
     code, noun = _NOT_INSTALLED[kind]
     settings = _get_nested(data, f"{kind}s")
     for name in settings if isinstance(settings, dict) else ():
-        if name in installed:
+        if name in installed or name in _look_up_on_node("shipped_plugins", data, context):
             continue
         path, hint = (f"{kind}s", name), suggestion_hint(name, installed)
         message = f"no {noun} {quoted(name)} is installed"
@@ -532,6 +537,15 @@ def _uninstalled_plugins(
             yield Problem(path, code, message, hint, at_key=True, repair=repair)
 
 
+def _look_up_on_node(check: str, data: Any, context: Mapping[str, Any]) -> Collection[str]:
+    """Return the names that a function among the `Checks` finds in the file's state directory."""
+    state_dir = _get_nested(data, "node", "state_dir") or DEFAULT_STATE_DIR
+    lookup: Callable[[Path], Collection[str]] | None = context.get(check)
+    if lookup is None or not isinstance(state_dir, str) or "\0" in state_dir:
+        return ()
+    return lookup(resolve_path(state_dir, context.get("folder", Path.cwd())))
+
+
 def _plugin_options(settings: Any) -> list[tuple[str, Any]]:
     return [(name, _get_nested(settings, name, "options")) for name in settings] if isinstance(settings, dict) else []
 
@@ -539,10 +553,7 @@ def _plugin_options(settings: Any) -> list[tuple[str, Any]]:
 def _controller_options(data: Any, context: Mapping[str, Any]) -> Iterator[Any]:
     """Check the options of controllers, which may be partial if they can override those of a cluster."""
     configured = [entry for entry in _plugin_options(_get_nested(data, "controllers")) if entry[1]]
-    state_dir, lookup = _get_nested(data, "node", "state_dir") or DEFAULT_STATE_DIR, context.get("cluster_controllers")
-    in_cluster: Collection[str] = ()
-    if configured and lookup is not None and isinstance(state_dir, str) and "\0" not in state_dir:
-        in_cluster = lookup(resolve_path(state_dir, context.get("folder", Path.cwd())))
+    in_cluster = _look_up_on_node("cluster_controllers", data, context) if configured else ()
     for name, options in configured:
         partial = name in in_cluster
         if not partial and _get_nested(data, "cluster") is not None:

@@ -20,8 +20,12 @@ def findings_in_components(file: str, config: Any, installed: Mapping[str, Any])
     """Check a node file with the options models of its enabled components."""
     models = dict(installed["components"])
     missing = []
+    shipped = installed["shipped_plugins"](config.node.state_dir)
     for name, settings in config.components.items():
         if not settings.enabled:
+            continue
+        if name in shipped:
+            print_note(f"not checking the options of component {name}: the cluster ships it, and `covey reload` does")
             continue
         try:
             with redirect_stdout(sys.stderr):

@@ -28,6 +28,8 @@ class ReadinessHandlers:
         self._host = host
         self.pending_settings: Callable[[], Awaitable[str]] | None = None
         """Returns why the node does not run the cluster's controller settings yet, if it does not."""
+        self.missing_packages: Callable[[], Awaitable[list[PluginObstacle]]] | None = None
+        """Returns the packages that the cluster ships to this node, and that have not started here."""
 
     async def find_pending_settings(self) -> str:
         """Return why the node does not run the cluster's controller settings yet, or ""."""
@@ -42,11 +44,17 @@ class ReadinessHandlers:
         if reason := await self.find_pending_settings():
             reason = reason if may_see_data(request) else WITHHELD
             return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
+        if self.missing_packages and (missing := await self.missing_packages()):
+            if not may_see_data(request):
+                return [PluginObstacle("a shipped package has not started", each.failed) for each in missing]
+            return missing
         await self._host.wake_needed()
         discoveries = await call_resources(self._rpc.local_node.bus).discover(wait=0)
         outcomes = {discovery.name: discovery.state for discovery in discoveries}
         rows = self._plugins.list_rows(self._rpc.daemon.crashed, self._rpc.daemon.machine.running)
         rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
+        # A row without a package is only a setting, and the cluster may ship its plugin later.
+        rows = [row for row in rows if row.package]
         if not may_see_data(request):
             rows = [row.without_reason() for row in rows]
         return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]

@@ -15,6 +15,8 @@ from covey.components.dcm.storage.store import Store, read_document, write_docum
 from covey.config.fields.quantities import AS_WRITTEN
 from covey.config.node import ControllerSettings
 from covey.config.overrides import Keys, leaf_settings, merge_settings, overridden_settings
+from covey.controllers.packages.manifest import PLUGIN_CLASS
+from covey.controllers.packages.usage import read_marks
 from covey.errors import CoveyError
 from pydantic import ValidationError
 
@@ -53,6 +55,15 @@ def cached_controllers(state_dir: Path) -> ControllerEntries:
         if cluster_id := Store(layout).clusters().target:
             return read_copy(layout, cluster_id)
     return {}
+
+
+def list_shipped_plugins(state_dir: Path) -> list[str]:
+    """Return the plugins that the same cluster has shipped to that node, as far as they can be read. Blocks."""
+    layout = Layout(state_dir)
+    with suppress(CoveyError, OSError):
+        if cluster_id := Store(layout).clusters().target:
+            return list(read_marks(layout.cluster(cluster_id).directory, PLUGIN_CLASS))
+    return []
 
 
 def as_entry(settings: ControllerSettings) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from covey.errors import InvalidFile, PluginError
 from covey.plugins.discovery import CORE
 from covey.plugins.manager import PluginManager
 
-from .cluster_controllers import cached_controllers, own_entries
+from .cluster_controllers import cached_controllers, list_shipped_plugins, own_entries
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +50,7 @@ def validation_inputs(plugins: PluginManager, sources: Collection[str] | None = 
         "check_key": key_file_problem,
         "options_of": known_options(plugins),
         "cluster_controllers": cached_controllers,
+        "shipped_plugins": list_shipped_plugins,
     }
 
 

@@ -3,6 +3,7 @@
 from functools import partial
 
 from covey.components.daemon.dcm_service import DcmHost
+from covey.components.management.declared.node.reporting.missing_packages import fetch_missing_packages
 from covey.plugins.management import hookimpl
 
 from .application_section import ApplicationPlanner
@@ -39,3 +40,4 @@ def extend_dcm(host: DcmHost) -> None:
     host.tasks += [partial(history.run, daemon), partial(collector.run, daemon), settings.follow_cluster]
     host.networks.commit = history.commit
     host.readiness.pending_settings = settings.pending_reason
+    host.readiness.missing_packages = partial(fetch_missing_packages, local_node.bus)

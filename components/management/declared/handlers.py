@@ -11,6 +11,7 @@ from covey.bus.rpc.services.withheld import OPERATOR_HINT, WITHHELD, may_see_dat
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.health import Finding
+from covey.components.interfaces.plugins import PluginObstacle
 from covey.components.interfaces.resources import (
     DeclaredChange,
     DeclaredStatus,
@@ -138,6 +139,11 @@ class DeclaredHandlers:
     async def declared_following(self) -> list[str]:
         """Return the declarations that have yet to succeed here with the newest values of their references."""
         return await self._declared.list_following()
+
+    @verb(Role.COMPONENT, routine="checks")
+    async def declared_packages_missing(self) -> list[PluginObstacle]:
+        """Return the declared packages that keep this node from being ready."""
+        return await self._declared.own.list_missing_packages()
 
     @verb(Role.COMPONENT)
     async def declared_diffs(self, *, after: dict[str, Declaration], contents: list[bytes]) -> list[DeclaredChange]:

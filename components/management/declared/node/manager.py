@@ -20,6 +20,7 @@ from covey.components.interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
+from covey.components.interfaces.plugins import PluginObstacle
 from covey.components.management.declared.model.actors import actor_name
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.halts import HaltedStep
@@ -52,6 +53,7 @@ from .node_decisions.convergence import Convergence, Step
 from .reporting.backlog import BacklogBasis, find_backlog
 from .reporting.controller_view import ControllerView
 from .reporting.labels import list_selected, update_caught_up
+from .reporting.missing_packages import find_missing_packages
 from .reporting.previews import NodePreview
 from .reporting.status import NodeStatus, describe_references
 from .state.declared_class import DeclaredClass
@@ -247,6 +249,14 @@ class DeclaredResources:
         """Return the declarations that have yet to succeed with their sources' newest values. Raises CoveyError."""
         await self.mirror.catch_up_within(RESPONSE_TIMEOUT_SECONDS, "the current values of the references")
         return self._convergence.sources.list_following()
+
+    async def list_missing_packages(self) -> list[PluginObstacle]:
+        """Return the declared packages that keep this node from being ready. Raises CoveyError."""
+        await self.mirror.catch_up_within(RESPONSE_TIMEOUT_SECONDS, "the current declarations")
+        if self.mirror.held:  # No package can arrive before `covey cluster resume`.
+            return []
+        is_rolling_out = self.mirror.rollout.progress.state == "running"
+        return list(find_missing_packages(self.workload, is_rolling_out=is_rolling_out))
 
     def start_over(self) -> None:
         """Compare all declarations with a new discovery, and retry failed changes now."""

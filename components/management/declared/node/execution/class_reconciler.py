@@ -180,6 +180,8 @@ class ClassReconciler:
 
     async def _require_newest_settings(self) -> None:
         """Raise Busy while the controller has older settings than the declarations, which may lead to other data."""
+        if self.declared.has_packages:  # A plugin may not start without the options that the same apply has brought.
+            await call_dcm(self._surroundings.bus, timeout=SETTINGS_TIMEOUT_SECONDS).controllers_catch_up()
         supervisor = self._surroundings.supervisor_of(self._cls)
         if supervisor and not await call_dcm(self._surroundings.bus).controller_is_current(name=supervisor.name):
             raise Busy(f"the controller {supervisor.name} does not have the cluster's newest settings")
