@@ -1,6 +1,5 @@
 """Imports a version of a shipped plugin, and tries its options. This runs in a short-lived process."""
 
-import sys
 from importlib.metadata import EntryPoints, distributions
 
 import msgspec
@@ -35,7 +34,6 @@ class PackageTrial(msgspec.Struct, frozen=True):
 
 def inspect_package(request: PackageRequest) -> PackageTrial:
     """Load the controller and the component of one name. Never raises for what they do."""
-    sys.path.insert(0, request.directory)
     name = request.trial.controller
     project = next(iter(distributions(name=request.package, path=[request.directory])), None)
     entries = project.entry_points if project else EntryPoints(())

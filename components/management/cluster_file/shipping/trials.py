@@ -74,7 +74,7 @@ class PackageTrialHandlers:
         """Unpack a package, and import one of its plugins in a new process. Nothing that runs is changed."""
         try:
             request = self._make_request(order, await self._unpack(order))
-            return await call_in_new_process(inspect_package, request)
+            return await call_in_new_process(inspect_package, request, request.directory)
         except (Failed, KeyNotFound, PluginError, OSError) as error:
             return PackageTrial(getattr(error, "message", str(error)))
 
