@@ -32,6 +32,9 @@ import covey, pydantic
 
 BACKEND = pathlib.Path({backend!r})
 
+def class_of(resource):
+    return "Mount" if resource.key["Name"] == "mount" else "Bucket"
+
 class Options(pydantic.BaseModel, extra="forbid"):
     {option}: str = ""
 
@@ -52,13 +55,13 @@ class Controller(covey.Controller):
         self.set(resource, values)
 
     def set(self, resource, values):
-        self.directory(resource.cls).mkdir(parents=True, exist_ok=True)
-        path = self.directory(resource.cls) / resource.key["Name"]
+        self.directory(class_of(resource)).mkdir(parents=True, exist_ok=True)
+        path = self.directory(class_of(resource)) / resource.key["Name"]
         path.write_text(json.dumps([values["{attribute}"], {version!r}]))
         {on_set}
 
     def undefine(self, resource):
-        (self.directory(resource.cls) / resource.key["Name"]).unlink()
+        (self.directory(class_of(resource)) / resource.key["Name"]).unlink()
 """
 
 
@@ -158,7 +161,7 @@ def test_broken_versions_halt_and_leave_the_previous_one_running(lab):
     assert len(lab.run("resource", "ls", "Mount", "-o", "json").data) == 3
     assert lab.roll_back(good).code == 0
 
-    result = lab.apply(lab.declare("3", 3, attribute="Quota", on_set=f"if resource.cls == 'Bucket': {fail}"))
+    result = lab.apply(lab.declare("3", 3, attribute="Quota", on_set=f"if class_of(resource) == 'Bucket': {fail}"))
     assert "halted on actor:s3" in result.out + result.err
     assert lab.versions == ["3"] * 3
     assert lab.roll_back(good).code == 0
