@@ -42,6 +42,7 @@ class Cause(StrEnum):
     LOSS = auto()
     OFFLINE = auto()
     AWAITS_VALUE = auto()
+    AWAITS_CODE = auto()
 
 
 TEXTS: dict[str, str] = {
@@ -86,6 +87,7 @@ TEXTS: dict[str, str] = {
     Cause.LOSS: "irreversible: {detail}",
     Cause.OFFLINE: "the node is not online, and applies the declarations when it joins",
     Cause.AWAITS_VALUE: "it depends on a value that is not known yet",
+    Cause.AWAITS_CODE: "the node applies it once it has the declared version of its plugin",
 }
 
 OUTCOMES = (

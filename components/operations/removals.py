@@ -117,14 +117,14 @@ def require_known_resources(result: Applied) -> None:
     """Raise Refused if the plan cannot identify or cannot remove a resource that `--undefine` would apply to.
 
     A row with the action "unknown" means that the plan cannot tell what will happen on some nodes. That is accepted if
-    those nodes are offline, or lack only the value of a reference, which is never part of a key.
+    those nodes are offline, or lack only new code or the value of a reference, and so the key is known.
     """
     # Only a declaration that existed before, and is now changed or deleted, can leave a resource to remove.
     replaced = {change.name for change in result.changes if change.section == "resources" and change.before}
     if isinstance(result, RolledBack) and not result.changes:  # A repeated rollback has only rows, and no changes.
         replaced = {row.name for row in result.node_changes or ()}
     for row in result.node_changes or ():
-        is_identified = row.has_cause(Cause.OFFLINE) or row.has_cause(Cause.AWAITS_VALUE)
+        is_identified = any(map(row.has_cause, (Cause.OFFLINE, Cause.AWAITS_VALUE, Cause.AWAITS_CODE)))
         if row.action == "unknown" and row.name in replaced and not is_identified:
             hint = "try again when the node works"
         elif row.removal != "refuse":

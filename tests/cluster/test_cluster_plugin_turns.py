@@ -43,7 +43,7 @@ class Controller(covey.Controller):
     options: Options
 
     def directory(self, cls):
-        return BACKEND / ("buckets" if cls == "Bucket" else self.node.name)
+        return BACKEND / ("buckets" if cls == "Bucket" else {mounts})
 
     def discover(self):
         {on_discover}
@@ -73,12 +73,15 @@ class Lab:
         self.directory = directory
         self.backend = directory / "backend"
 
-    def declare(self, version, size, attribute="Size", option="region", on_discover="pass", on_set="pass"):
+    def declare(
+        self, version, size, attribute="Size", option="region", on_discover="pass", on_set="pass", scope="node"
+    ):
         steps = {"on_discover": on_discover, "on_set": on_set}
+        steps["mounts"] = "self.node.name" if scope == "node" else "'mounts'"
         code = CONTROLLER.format(
             backend=str(self.backend), version=version, attribute=attribute, option=option, **steps
         )
-        scopes = {"Mount": "node", "Bucket": "cluster"}
+        scopes = {"Mount": scope, "Bucket": "cluster"}
         classes = "".join(CLASS.format(cls=cls, scope=scope, attribute=attribute) for cls, scope in scopes.items())
         members = {"covey_s3/__init__.py": code, "covey_s3/description.yaml": DESCRIPTION + classes}
         entry_points = {"covey.controllers": {"s3": "covey_s3:Controller"}}
@@ -143,6 +146,15 @@ def test_resources_follow_their_plugin_forth_and_back_and_are_removed_before_it(
 
     assert lab.apply({}, "--prune", "--undefine").code == 0
     assert (lab.versions, lab.resources) == ([], [])
+    lab.wait_for_no_drift()
+
+
+def test_a_version_can_change_the_scope_of_a_class(lab):
+    assert lab.apply(lab.declare("1", 1, scope="cluster")).code == 0
+    assert lab.apply(lab.declare("2", 2)).code == 0
+    assert lab.resources == [(2, "2"), (1, "1"), *[(2, "2")] * 3]
+    assert lab.apply(lab.declare("3", 3, scope="cluster")).code == 0
+    assert lab.resources == [(3, "3"), (3, "3"), *[(2, "2")] * 3]
     lab.wait_for_no_drift()
 
 

@@ -330,7 +330,21 @@ class NodePreview:
                 is_edited=row.name in edited,
                 was_never_deleted=self._was_never_deleted(node, row),
             )
-            yield row, fate
+            if self._awaits_only_code(node, row):
+                yield replace(row, note=""), replace(fate, causes=(Cause.AWAITS_CODE,))
+            else:
+                yield row, fate
+
+    def _awaits_only_code(self, node: str, row: DeclaredChange) -> bool:
+        """Return whether a row is unknown only because of its plugin's new version, and releases no resource."""
+        apply = self._apply
+        has_new_code = row.cls in self._file.classes and not self._file.changes_settings_of(row.cls)
+        if row.action != "unknown" or row.is_offline or not has_new_code or row.name not in apply.after:
+            return False
+        later = declared_resources({row.name: apply.after[row.name]}, apply.classes, node)
+        if row.name not in apply.before:
+            return True
+        return bool(later) and declared_resources({row.name: apply.before[row.name]}, apply.classes, node) == later
 
     def _has_unknown_copy(self, row: DeclaredChange) -> bool:
         """Return whether a row may create a resource with data, without knowing whether it has a saved copy."""

@@ -5,6 +5,7 @@ that it names. No declaration stores that relation: a class's description names 
 """
 
 from collections.abc import Collection, Mapping
+from typing import Any
 
 from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES
 from covey.controllers.schema.classes import ClassDescription
@@ -23,6 +24,13 @@ def is_package_class(description: ClassDescription) -> bool:
     if description.name not in PACKAGE_CLASSES or package is None:
         return False
     return description.controller == description.name.lower() and package.type == "content"
+
+
+def is_unshipped(description: ClassDescription | None, attributes: Mapping[str, Any] | None) -> bool:
+    """Return whether a discovered resource is a plugin that pip has installed, which no declaration has brought."""
+    if description is None or attributes is None:
+        return False
+    return is_package_class(description) and attributes.get(PACKAGE_ATTRIBUTE) is None
 
 
 def list_controllers(package: Declaration) -> set[str]:
@@ -44,6 +52,11 @@ def find_packages_of_actors(declarations: Mapping[str, Declaration]) -> dict[str
             if each.has_actor and (package_name in each.after or not actors.isdisjoint(each.nodes)):
                 found.setdefault(name, set()).add(package_name)
     return found
+
+
+def is_leaving_actor(previous: Declaration | None, wanted: Declaration) -> bool:
+    """Return whether a declaration goes from an actor to the real nodes, because its class has `scope: node` now."""
+    return previous is not None and previous.has_actor and not wanted.has_actor
 
 
 def find_waiting_removals(declarations: Mapping[str, Declaration], unfinished: Collection[str]) -> set[str]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from covey.bus.rpc.timing.retry_delay import RetryDelay
 from covey.bus.rpc.timing.wakeups import wait_for_event
+from covey.components.interfaces.plugins import PluginObstacle
 from covey.components.interfaces.registry import Comparison
 from covey.components.interfaces.resources import (
     ActionOutcome,
@@ -20,7 +21,6 @@ from covey.components.interfaces.resources import (
     DeclaredStatus,
     DeclaredValues,
 )
-from covey.components.interfaces.plugins import PluginObstacle
 from covey.components.management.declared.model.actors import actor_name
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.halts import HaltedStep

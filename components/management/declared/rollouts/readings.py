@@ -13,7 +13,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration
 from covey.components.management.declared.model.order import list_successors
-from covey.components.management.declared.model.packages import find_packages_of_actors, find_waiting_removals
+from covey.components.management.declared.model.packages import (
+    find_packages_of_actors,
+    find_waiting_removals,
+    is_leaving_actor,
+)
 from covey.components.management.declared.model.references import Collected, Reading, Reference
 
 from .state import ACTIVE, HALTING, Change, Node, Rollout, concerns, may_precede_check
@@ -92,6 +96,9 @@ def find_queued(
     for name, packages in find_packages_of_actors(wanted).items():
         if name in changes and not packages.isdisjoint(unfinished):
             waiting.add(name)
+    if any(wanted[name].is_package for name in unfinished if name in wanted):
+        # No node changes a class while the nodes disagree on its scope.
+        waiting.update(name for name, each in changes.items() if is_leaving_actor(each.previous, wanted[name]))
     package_removals = find_waiting_removals(wanted, unfinished).intersection(changes)
     if not waiting:
         return package_removals

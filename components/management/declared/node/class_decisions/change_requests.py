@@ -10,7 +10,7 @@ from covey.components.management.declared.model.fate import Circumstances, decid
 from covey.components.management.declared.model.units import units_in_use
 from covey.components.management.declared.node.state.declared_class import DeclaredClass, Identity
 from covey.components.management.declared.node.state.entries import Assessment, Entry, ExpectedResult, Observation
-from covey.components.management.declared.node.state.lifecycle import Adopted, Created, Deleted
+from covey.components.management.declared.node.state.lifecycle import Adopted, Created, Deleted, Foreign, Unclaimed
 from covey.components.management.declared.node.state.record import Record
 from covey.components.management.declared.node.state.states import (
     Changing,
@@ -240,7 +240,7 @@ class PlannedChange:
             record.note_found(self.entry.declaration.digest)
         elif self.assessment.action == "set" and self._declared.is_restorable:
             self._keep_earlier_values(record, observation)
-        elif self.assessment.action == "set":
+        elif self.assessment.action == "set" and not self._declared.has_packages:
             self._note_overwritten(record, observation)
 
     def _note_overwritten(self, record: Record, observation: Observation) -> None:
@@ -432,7 +432,8 @@ class PlannedChange:
                 record.note_step_result(TURN_FAILED if record.has_failed else "")  # It may fail during the call.
             return
         record.note_removal_reset()
-        if self.assessment.action == "define":
+        replaces_unshipped = self._declared.has_packages and isinstance(record.origin, Foreign | Unclaimed)
+        if self.assessment.action == "define" or replaces_unshipped:
             record.managed_since = self._declared.assignment.settings_version
             # Defining a resource that the host has had before is a repair, and does not make it covey's creation.
             if not self._is_known_to_have_existed:

@@ -11,6 +11,7 @@ says why a difference must be left alone.
 
 import math
 
+from covey.components.management.declared.model.packages import is_unshipped
 from covey.components.management.declared.node.state.declared_class import DeclaredClass
 from covey.components.management.declared.node.state.entries import (
     CLOCK_TICK_SECONDS,
@@ -173,6 +174,8 @@ class _Planner:
         if entry.target is None or entry.invalid or self._observation.problem:
             return
         observation = self._observation
+        if is_unshipped(self._declared.description, observation.attributes(entry.id)):
+            return  # The shipped version is covey's creation, and its removal gives the other one back.
         is_listed = observation.listed_at >= entry.declared_at and observation.attributes(entry.id) is not None
         may_yet_appear = observation.is_outstanding(entry.id) and self._declared.record_of(entry).is_new
         if is_listed or may_yet_appear:
@@ -244,8 +247,9 @@ class _Planner:
         """Judge a removal by the last discovery. One without effect is made again, or undone if it is guarded."""
         assert record.change is not None
         result = entry.removal_result or ExpectedResult()
-        contradiction = result.find_contradiction(entry.declaration.cls, self._observation.attributes(entry.id))
-        if not contradiction:
+        actual = self._observation.attributes(entry.id)
+        contradiction = result.find_contradiction(entry.declaration.cls, actual)
+        if not contradiction or is_unshipped(self._declared.description, actual):
             record.note_removal_seen()
             return
         # The result may show only after the actions, such as a reload. `_verify` asks for the discovery after them.

@@ -281,8 +281,9 @@ class _Review:
         record = self._record
         if isinstance(record.state, Applying) and self._is_outdated:
             self._end_outdated_change()
-        if isinstance(record.state, Failed):
+        if isinstance(record.state, Failed | Reverting):
             self._omit_lost_attributes()
+        if isinstance(record.state, Failed):
             self._choose_undo(record.state)
         if record.is_undo_unverified:
             self._verify_undo()
@@ -325,8 +326,7 @@ class _Review:
         if not isinstance(undo, SetBack) or description is None:
             return
         if lost := [name for name in undo.values if description.attribute(description.current_name(name)) is None]:
-            values = {name: value for name, value in undo.values.items() if name not in lost}
-            self._record.replace_undo(replace(undo, values=values, unknown=(*undo.unknown, *lost)))
+            self._record.forget_lost_attributes(lost)
 
     def _choose_undo(self, state: Failed) -> None:
         """Begin the undo of a failed change, or give up at once if the resource is as it was before.

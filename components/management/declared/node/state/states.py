@@ -30,6 +30,7 @@ These are the other ways between the states:
 - A guarded turn that retries an `Ineffective` change gives it an undo. From then on it is guarded, and can be `Failed`.
 - If the declaration of an unguarded change is replaced or dropped, its verification is left out, so `Verifying` and
   `Ineffective` lead to `Passed`. One that is dropped in `Changing` is not retried, and only its actions still run.
+- An undo is chosen anew if its class has lost one of its attributes. That leads from `Reverting` back to `Failed`.
 - A removal by hand leads from any state to `RunningActions`, or without actions to `Verifying`.
 - A removal is verified by the first discovery that shows its result, even if its actions have yet to run.
 """

@@ -1,6 +1,7 @@
 """The events of a declared resource, and the state to which each leads. Pure: no I/O."""
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -305,6 +306,14 @@ class Progress(Lifecycle, kw_only=True):
         """The undo has been converted to other units, or with None it is no longer wanted. A failed change needs it."""
         assert isinstance(self.state, Applying) or (isinstance(self.state, Undoing) and undo is not None)
         self.state = replace(self.state, change=replace(self.state.change, undo=undo))
+
+    def forget_lost_attributes(self, lost: Collection[str]) -> None:
+        """The class no longer has these attributes of a pending `SetBack`, so they keep their new values."""
+        assert isinstance(self.state, Failed | Reverting) and isinstance(self.undo, SetBack)
+        values = {name: value for name, value in self.undo.values.items() if name not in lost}
+        change = replace(self.state.change, undo=replace(self.undo, values=values, unknown=(*self.undo.unknown, *lost)))
+        was_changing = isinstance(self.state, Reverting) or self.state.was_changing
+        self.state = Failed(change, self.state.failure, was_changing, self.actions)  # The undo is chosen anew.
 
     def fail(self, now: float, failure: Failure) -> None:
         """A guarded change must be undone."""
