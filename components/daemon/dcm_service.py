@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,7 @@ from .hosting.component_handlers import ComponentHandlers
 from .hosting.controllers import ControllerProcesses
 from .hosting.feature_handlers import FeatureHandlers
 from .hosting.host import ComponentHost
+from .hosting.listing import ListingHandlers
 from .hosting.plugin_handlers import PluginHandlers
 from .hosting.shipping import ShippingHandlers
 from .readiness_handlers import ReadinessHandlers
@@ -102,14 +103,12 @@ async def main(
     daemon.hosted = host = ComponentHost(local_node, daemon, plugins, core)
     # Core components are never retired, and `processes` lists only the controllers that may still run.
     daemon.is_retired = lambda process: process not in order and process not in plugins.processes()
-    daemon.runs.on_spawn = lambda process: plugins.code.note(host.find_plugins_of(process))
     controllers = ControllerProcesses(local_node, daemon, plugins)
     watcher = Watcher(local_node, daemon)
     outdated_nodes = OutdatedNodes(local_node, daemon)
     daemon.check_view = outdated_nodes.check_view
     mover = Mover(local_node, daemon)
-    section = getattr(config, "cluster", None)
-    relocator = Relocator(local_node, daemon, watcher, section.endpoints(local_node.port) if section else ())
+    relocator = Relocator(local_node, daemon, watcher, _list_server_endpoints(config, local_node.port))
     rpc, undefiner = RpcContext(local_node, daemon), Undefiner(local_node, daemon)
     enrolment = LocalState(local_node, daemon)
     member_search = MemberSearch(local_node, daemon, enrolment)
@@ -125,6 +124,7 @@ async def main(
     local_node.adopt_plugins = shipping.adopt_cluster
     if isinstance(spawner, RestartingSpawner):
         spawner.find_directory = shipping.find_directory
+    listing = ListingHandlers(rpc, plugins, host)
     extended = DcmHost(rpc, plugins, host, watcher, enrolment, status, networks, reload, readiness)
     management.load_hooks().extend_dcm(host=extended)
     methods = rpc_methods(
@@ -139,6 +139,7 @@ async def main(
         plugin_handlers,
         reload,
         shipping,
+        listing,
         BalanceHandlers(rpc, mover, features.declared_features),
         ClusterHandlers(rpc, undefiner, stopped_cluster),
         stopped_cluster,
@@ -173,6 +174,7 @@ async def main(
             reload.reload_on_request(spawner.reload),
             Enroller(rpc, enrolment, definer, member_search).run(),
             member_search.run(),
+            listing.announce_changes(),
             shipping.follow_cluster(),
             shipping.delete_unused_versions(),
             *(run() for run in extended.tasks),
@@ -183,6 +185,11 @@ async def main(
             await denials.close()
             await definer.close()
             await daemon.close()
+
+
+def _list_server_endpoints(config: Any, port: int) -> Sequence[str]:
+    section = getattr(config, "cluster", None)
+    return section.endpoints(port) if section else ()
 
 
 def _create_plugin_list(manager: PluginManager, local_node: LocalNode) -> PluginList:

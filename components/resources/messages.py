@@ -346,6 +346,8 @@ class DiscoverAll(msgspec.Struct, frozen=True):
     wait: float
     rediscover: bool = False
     extend_on_progress: bool = False
+    changed_class: str = ""
+    """A class whose controller discovers again in any case."""
 
 
 class LocalDeadline(msgspec.Struct, frozen=True):

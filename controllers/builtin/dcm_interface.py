@@ -48,9 +48,23 @@ class ShippedPlugin(Result, frozen=True):
     directory: str
 
 
-class ShippingMethods(Protocol):
-    """The handlers are in `components/daemon/hosting/shipping.py`."""
+class ListedPlugin(Result, frozen=True):
+    """A plugin of any origin. It has no `digest` if it is built in, and `pid` is 0 without a known process."""
 
+    name: str
+    version: str
+    digest: str
+    state: str
+    pid: int
+    unmet: list[str]
+    is_only_shipped: bool
+    """Whether the node would not have it without the cluster."""
+
+
+class ShippingMethods(Protocol):
+    """The handlers are `shipping.py` and `listing.py` in `components/daemon/hosting/`."""
+
+    async def plugin_listing(self) -> list[ListedPlugin]: ...
     async def plugins_shipped(self) -> list[ShippedPlugin]: ...
     async def plugin_switch(self, *, name: str, reference: str | None) -> None: ...
 

@@ -173,10 +173,6 @@ class ComponentHost:
         declaration = hosted.inspection.declaration if hosted else None
         return declaration.name if declaration else ""
 
-    def find_plugins_of(self, process: str) -> list[Candidate]:
-        """Return the plugins that run in a process."""
-        return [plugin for plugin in self._plugins.installed() if self.process_of(plugin) == process]
-
     def ready_functions(self) -> Collection[str]:
         """Return the functions that the running components have reported as ready."""
         return self.machine.functions

@@ -3,17 +3,27 @@
 from collections.abc import Iterable, Sequence
 
 from covey.errors import Refused
-from covey.plugins.discovery import Candidate
+from covey.plugins.discovery import Candidate, is_same_package
 
 
-def describe_clashes(installed: Iterable[Candidate]) -> list[str]:
+def describe_clashes(installed: Sequence[Candidate]) -> list[str]:
     """Return a sentence for each plugin that is not used because of its name."""
-    return list(dict.fromkeys(plugin.shadowed for plugin in installed if plugin.shadowed))
+    shipped = {plugin.name: plugin for plugin in installed if plugin.directory}
+    sentences = []
+    for plugin in installed:
+        owner = shipped.get(plugin.name)
+        if not plugin.shadowed or (owner and is_same_package(plugin, owner)):
+            continue
+        both = f"both {owner.package} and {plugin.package} have a plugin {plugin.name!r}; " if owner else ""
+        sentences.append(both + plugin.shadowed)
+    return list(dict.fromkeys(sentences))
 
 
 def describe_takeovers(known: Iterable[Candidate], installed: Sequence[Candidate]) -> list[str]:
     """Return a sentence for each of the `known` plugins that is still installed, but has lost its name."""
-    in_use = {(plugin.group, plugin.name, plugin.package) for plugin in known if not plugin.shadowed}
+    in_use = {
+        (plugin.group, plugin.name, plugin.package) for plugin in known if not (plugin.shadowed or plugin.directory)
+    }
     owners = {(plugin.group, plugin.name): plugin for plugin in installed if not (plugin.shadowed or plugin.problem)}
     sentences = []
     for plugin in installed:

@@ -23,6 +23,8 @@ from .requirements import find_closure
 DIGEST_LENGTH = 16
 """Hexadecimal digits of a digest."""
 
+MAX_CACHED_PACKAGES = 1000
+
 _UNREADABLE = "unreadable"
 
 
@@ -40,11 +42,11 @@ class PackageCode(msgspec.Struct, frozen=True):
 class Code(msgspec.Struct, frozen=True):
     """A plugin's package and its libraries, by normalized name.
 
-    `unmet` describes unmet requirements, and `altered` has the files that are no longer as they were installed.
+    `version` is that of its package, and `altered` has the files that are no longer as they were installed.
     """
 
+    version: str = ""
     packages: dict[str, PackageCode] = {}
-    unmet: tuple[str, ...] = ()
     altered: tuple[str, ...] = ()
 
     @property
@@ -54,12 +56,12 @@ class Code(msgspec.Struct, frozen=True):
         return _digest_of(parts) if parts else ""
 
 
-_hashed: dict[str, tuple[str, str, list[str]]] = {}
-"""The last stamp of each package's files, with its result of `_hash_package`. Hashing pandas takes a second."""
+_hashed: dict[str, tuple[str, list[str]]] = {}
+"""The results of `_hash_package`, oldest first, by a digest of the files' paths, sizes and times."""
 
 
 def read_code(plugin: Candidate) -> Code:
-    """Return the code that is on disk now. Blocks."""
+    """Return the code that is on disk now. Blocks, and is for one thread at a time."""
     closure = find_closure(plugin)
     packages = dict.fromkeys(closure.missing, PackageCode())
     altered: list[str] = []
@@ -67,7 +69,8 @@ def read_code(plugin: Candidate) -> Code:
         digest, changed = _hash_package(name, distribution)
         packages[name] = PackageCode(read_name_and_version(distribution)[1], _read_tags(distribution), digest)
         altered += changed
-    return Code(packages, tuple(closure.unmet), tuple(sorted(altered)))
+    own = next(iter(closure.found), None)
+    return Code(packages[own].version if own else "", packages, tuple(sorted(altered)))
 
 
 def _hash_package(name: str, distribution: Distribution) -> tuple[str, list[str]]:
@@ -76,13 +79,13 @@ def _hash_package(name: str, distribution: Distribution) -> tuple[str, list[str]
     root = str(distribution.locate_file(""))
     paths = {file: f"{root}/{file}" for file in recorded} or dict(_find_sources(name, distribution))
     stamp = _digest_of([(path, recorded.get(file), _read_stamp(path)) for file, path in paths.items()])
-    known_stamp, digest, altered = _hashed.get(name, ("", "", []))
-    if stamp != known_stamp:
+    if stamp not in _hashed:
+        if len(_hashed) >= MAX_CACHED_PACKAGES:
+            del _hashed[next(iter(_hashed))]
         hashes = {file: _hash_file(Path(path)) for file, path in paths.items()}
-        digest = _digest_of(sorted(hashes.items()))
         altered = [file for file, value in recorded.items() if value.startswith("sha256=") and value != hashes[file]]
-        _hashed[name] = stamp, digest, altered
-    return digest, altered
+        _hashed[stamp] = _digest_of(sorted(hashes.items())), altered
+    return _hashed[stamp]
 
 
 def _read_record(distribution: Distribution) -> dict[str, str]:

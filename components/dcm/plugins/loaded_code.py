@@ -24,6 +24,8 @@ class LoadedCode:
     """The code of a node's third-party plugins, by group and name."""
 
     def __init__(self) -> None:
+        self.revision = 0
+        """Grows whenever a plugin loads code."""
         self._noted: dict[_Key, Future[Code]] = {}
         self._imported: dict[_Key, Future[Code]] = {}
 
@@ -31,6 +33,7 @@ class LoadedCode:
         """Record that these plugins load the code that is on disk now."""
         for plugin in filter(has_own_code, plugins):
             self._noted[plugin.group, plugin.name] = _start_reading(plugin)
+            self.revision += 1
 
     def keep_imported(self, plugin: Candidate) -> None:
         """Record that this process has imported a plugin, and so keeps its code until it ends."""
@@ -40,22 +43,29 @@ class LoadedCode:
 
     async def running(self, plugin: Candidate) -> Code:
         """Return the code that a plugin runs. That of a built-in one is empty."""
-        key = plugin.group, plugin.name
-        if not has_own_code(plugin) or key not in self._noted:
-            return Code()
-        return await _wait_for(self._imported.get(key, self._noted[key]))
+        reading = self._find_reading(plugin)
+        return await _wait_for(reading) if reading else Code()
+
+    def peek(self, plugin: Candidate) -> Code:
+        """Like `running`, but the result is empty while the files are being hashed."""
+        reading = self._find_reading(plugin)
+        return reading.result() if reading and reading.done() else Code()
 
     async def find_changed(self, plugins: Iterable[Candidate]) -> list[_Key]:
-        """Return the plugins whose files or libraries have changed since they were noted."""
+        """Return the plugins whose files or libraries have changed since they were noted, except shipped ones."""
         changed = []
         for plugin in filter(has_own_code, plugins):
             key = plugin.group, plugin.name
-            if key not in self._noted:
+            if plugin.directory or key not in self._noted:
                 continue
             noted = await _wait_for(self._noted[key])
             if noted.digest != (await read_installed(plugin)).digest:
                 changed.append(key)
         return changed
+
+    def _find_reading(self, plugin: Candidate) -> Future[Code] | None:
+        key = plugin.group, plugin.name
+        return self._imported.get(key, self._noted.get(key)) if has_own_code(plugin) else None
 
 
 async def read_installed(plugin: Candidate) -> Code:

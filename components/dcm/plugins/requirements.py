@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Closure:
-    """A package and all that it needs, by normalized name. `unmet` has a sentence for each unmet requirement."""
+    """A package, followed by all that it needs, by normalized name. `unmet` describes the unmet requirements."""
 
     found: dict[str, Distribution] = field(default_factory=dict)
     missing: set[str] = field(default_factory=set)
@@ -67,7 +67,8 @@ def has_own_code(plugin: Candidate) -> bool:
 
 def find_closure(plugin: Candidate) -> Closure:
     """Return a plugin's package and libraries, without covey and the libraries that it gets from the node. Blocks."""
-    return _follow_requirements(plugin.package, sys.path, (OWN_PACKAGE, *NODE_LIBRARIES))
+    path = [plugin.directory, *sys.path] if plugin.directory else sys.path
+    return _follow_requirements(plugin.package, path, (OWN_PACKAGE, *NODE_LIBRARIES))
 
 
 def describe_unmet_requirements(plugins: Iterable[Candidate]) -> list[str]:

@@ -86,6 +86,7 @@ class PluginList:
         if candidates:
             self.shipped[name] = candidates
         self.update(self.installed())
+        self.code.note(plugin for plugin in self.installed() if plugin.name == name)
 
     def with_shipped(self, installed: Iterable[Candidate]) -> list[Candidate]:
         """Return the plugins that this node has if pip has installed these."""

@@ -91,6 +91,8 @@ class PendingRequests:
 
     def add_discovery_request(self, now: float, request: int, query: DiscoverAll, cause: str) -> None:
         """Wait for every controller's discovery, starting a new one if the request asks for that."""
+        if query.changed_class and (owner := self.owner(query.changed_class)):
+            owner.rediscover(now)
         attempts = None
         if query.rediscover and self._controllers:
             attempts = {name: supervisor.refresh(now) for name, supervisor in sorted(self._controllers.items())}

@@ -329,6 +329,11 @@ class ControllerSupervisor:
             self._next_call = NextCall.REFRESH
         return self.attempt + 1
 
+    def rediscover(self, now: float) -> None:
+        """Discover again, because resources are known to have changed."""
+        if self._stage is not Stage.NOT_STARTED:
+            self._rediscover(now)
+
     def pause(self, now: float, classes: Collection[str], seconds: float, reason: str) -> None:
         """Make no call of covey's own about some classes for a while."""
         for cls in classes:

@@ -234,6 +234,11 @@ class ResourceHandlers(ActionHandlers):
         """
         return await self._discover(DiscoverAll(self._settings.join_wait if wait is None else wait), request)
 
+    @verb(Role.COMPONENT, routine="checks")
+    async def rediscover(self, request: Request, *, cls: str) -> None:
+        """Start a discovery of the controller that has a class. Called by the DCM when its plugins have changed."""
+        await self._discover(DiscoverAll(0.0, changed_class=cls), request)
+
     @verb(Role.OPERATOR)
     async def set(
         self,

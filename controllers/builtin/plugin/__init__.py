@@ -10,10 +10,13 @@ from typing import Any
 
 from covey.bus.rpc.client import connect
 from covey.controllers.api.base import Controller, Found, Resource
-from covey.controllers.builtin.dcm_interface import ShippingMethods, call_shipping
+from covey.controllers.builtin.dcm_interface import ListedPlugin, ShippingMethods, call_shipping
 from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PLUGIN_CLASS, decode_manifest
 from covey.controllers.packages.store import unpack
 from covey.errors import Failed
+
+CACHE_SECONDS = 0.5
+"""How long one listing serves the reads of all plugins."""
 
 QUERY_TIMEOUT_SECONDS = 8.0
 """The DCM is slow on a busy host, but this must stay below the timeout of a discovery."""
@@ -27,18 +30,41 @@ class Plugin(Controller):
 
     description = "plugin.yaml"
 
-    async def discover(self) -> list[Found]:
-        """Return the shipped plugins."""
-        async with self._connect_to_dcm(QUERY_TIMEOUT_SECONDS) as dcm:
-            shipped = await dcm.plugins_shipped()
-        return [
-            Found(PLUGIN_CLASS, key={"Name": each.name}, Package=each.reference, Version=each.version)
-            for each in shipped
-        ]
+    def __init__(self) -> None:
+        self._listed: dict[str, ListedPlugin] = {}
+        self._listed_until = 0.0
+        self._listing = asyncio.Lock()
 
-    def read(self, resource: Resource) -> dict[str, Any]:
-        """Return a plugin's state and process."""
-        return {}
+    async def discover(self) -> list[Found]:
+        """Return all plugins. A shipped one counts from its first start until its removal has been recorded."""
+        async with self._connect_to_dcm(QUERY_TIMEOUT_SECONDS) as dcm:
+            await self._list(dcm)
+            shipped = await dcm.plugins_shipped()
+        installed = [each for each in self._listed.values() if not each.is_only_shipped]
+        # Without the explicit None, a Package that was once set would be kept, although another version runs.
+        values = {each.name: {"Version": each.version or None, PACKAGE_ATTRIBUTE: None} for each in installed}
+        values |= {each.name: {"Version": each.version, PACKAGE_ATTRIBUTE: each.reference} for each in shipped}
+        return [Found(PLUGIN_CLASS, key={"Name": name}, **attributes) for name, attributes in values.items()]
+
+    async def read(self, resource: Resource) -> dict[str, Any]:
+        """Return which code a plugin runs, and how it is doing."""
+        async with self._listing:
+            if asyncio.get_running_loop().time() >= self._listed_until:
+                async with self._connect_to_dcm(QUERY_TIMEOUT_SECONDS) as dcm:
+                    await self._list(dcm)
+        plugin = self._listed.get(resource.key["Name"])
+        if plugin is None:  # The next discovery tells whether it is gone or only being switched.
+            return {"Digest": None, "State": None, "Pid": None, "Unmet": []}
+        return {
+            "Digest": plugin.digest or None,
+            "State": plugin.state,
+            "Pid": plugin.pid or None,
+            "Unmet": plugin.unmet,
+        }
+
+    async def _list(self, dcm: ShippingMethods) -> None:
+        self._listed = {each.name: each for each in await dcm.plugin_listing()}
+        self._listed_until = asyncio.get_running_loop().time() + CACHE_SECONDS
 
     async def define(self, resource: Resource, values: dict[str, Any]) -> dict[str, Any]:
         """Start a plugin from its package."""

@@ -40,7 +40,8 @@ class DriftReport(msgspec.Struct, frozen=True):
 
     `plugins` maps third-party plugins to their versions. `secrets` has a proof of each shared secret, for the caller's
     nonce; it allows guessing, so it must reach only components. `exposed_keys` has paths, only for `doctor`.
-    `code` has the packages that each plugin has loaded, and is empty for a node of 0.10.0.
+    `code` has the packages that each plugin has loaded, and is empty for a node of 0.10.0. The `shipped`
+    plugins are in neither, since their declarations say which nodes have which version.
     """
 
     version: str
@@ -51,6 +52,7 @@ class DriftReport(msgspec.Struct, frozen=True):
     corrected: tuple[Correction, ...] = ()
     exposed_keys: tuple[str, ...] = ()
     code: dict[str, dict[str, PackageCode]] = {}
+    shipped: frozenset[str] = frozenset()
 
 
 def compare_reports(reports: Mapping[int, DriftReport], names: Mapping[int, str]) -> Iterator[tuple[int, Difference]]:
@@ -78,7 +80,8 @@ def compare_reports(reports: Mapping[int, DriftReport], names: Mapping[int, str]
             yield number, Difference("plugin", message, hint, plugin)
         message = f"the plugin {plugin} is not installed, but is on {enumerate_some(names[each] for each in versions)}"
         for number in sorted(reports.keys() - versions.keys()):
-            yield number, Difference("missing_plugin", message, hint, plugin)
+            if plugin not in reports[number].shipped:
+                yield number, Difference("missing_plugin", message, hint, plugin)
         # Another version of the plugin has been reported, and explains its other files and libraries.
         for version in sorted(set(versions.values())):
             alike = [number for number in versions if versions[number] == version]

@@ -15,6 +15,7 @@ from covey import __version__
 from covey.bus.transport.keys import load_keys
 from covey.components.dcm.enrolment.local_state import LocalState
 from covey.components.dcm.node.state import LocalNode
+from covey.components.dcm.plugins.loaded_code import read_installed
 from covey.components.dcm.plugins.status import CONTROLLERS, PluginList
 from covey.components.interfaces.dcm import call_dcm
 from covey.components.interfaces.resources import call_resources
@@ -52,6 +53,7 @@ class LocalReporter:
         corrected: list[Correction] = []
         results = await asyncio.gather(
             _unknown_on_error("file", "the node file", self._check_file()),
+            self._check_shipped(),
             _unknown_on_error("servers", "cluster.servers", self._check_servers()),
             _unknown_on_error("controllers", "the controller settings", self._check_controllers()),
             _unknown_on_error("resource", "the declared resources", self._check_resources(resources, corrected)),
@@ -73,11 +75,25 @@ class LocalReporter:
             tuple(corrected),
             await find_exposed_keys(self._local_node.bus) if resources == "last_discovery" else (),
             {each.name: (await self._plugins.code.running(each)).packages for each in self._third_party()},
+            frozenset(self._plugins.shipped),
         )
 
     def _third_party(self) -> list[Candidate]:
         """A built-in plugin is covered by covey's own version, and a shadowed one is never loaded."""
-        return [each for each in self._plugins.installed() if not (each.is_built_in or each.shadowed)]
+        installed = [each for each in self._plugins.installed() if not each.directory]
+        return [each for each in installed if not (each.is_built_in or each.shadowed)]
+
+    async def _check_shipped(self) -> list[Difference]:
+        """Report the shipped plugins whose files, on disk or as loaded, are not those of their wheels."""
+        differences = []
+        for name, (plugin, *_) in list(self._plugins.shipped.items()):
+            loaded, installed = await self._plugins.code.running(plugin), await read_installed(plugin)
+            altered = sorted({*loaded.altered, *installed.altered}) if installed.packages else ["its metadata"]
+            if altered:
+                message = f"the files of the plugin {name} differ from its package: {enumerate_some(altered)}"
+                hint = f"delete {Path(plugin.directory).parent} there and restart the node, which unpacks it again"
+                differences.append(Difference("plugin", message, hint, name))
+        return differences
 
     async def check_declared(self, node: int) -> list[Difference]:
         """Return the declared resources of any node that differed at its last discovery."""
