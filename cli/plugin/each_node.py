@@ -1,7 +1,7 @@
 """The option `--node NODE|all` of the commands that list, restart and reload plugins."""
 
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from typing import TypedDict
 
 import click
 from covey.cli.core.node_names import NODE, require_node
@@ -21,8 +21,7 @@ type NodeRequest[T] = Callable[[Session, int | None], Awaitable[T]]
 """What a command does on one node, given by its number. None is the local node."""
 
 
-@dataclass(frozen=True)
-class NodeResult[T]:
+class NodeResult[T](TypedDict):
     """An element of the output of `--node all`."""
 
     node: int
@@ -45,8 +44,8 @@ def run_on_nodes[T](
 
     def render_all(results: list[NodeResult[T]]) -> Iterator[Block]:
         for each in results:
-            yield f"{each.node_name}:"
-            yield from render(each.result)
+            yield f"{each['node_name']}:"
+            yield from render(each["result"])
 
     if node != "all":
         return run_query(request_one, render, timeout=timeout, code=code)
@@ -54,7 +53,7 @@ def run_on_nodes[T](
         lambda session: _request_all(session, request, code),
         render_all,
         timeout=timeout,
-        code=lambda results: max((code(each.result) for each in results), default=0),
+        code=lambda results: max((code(each["result"]) for each in results), default=0),
     )
 
 
@@ -88,11 +87,11 @@ async def _request_all[T](session: Session, request: NodeRequest[T], code: Calla
             session.warnings.append(f"skipped {node.name}: {error.message}")
             continue
         except CoveyError as error:
-            done = ", ".join(each.node_name for each in results) or "no node"
+            done = ", ".join(each["node_name"] for each in results) or "no node"
             error.message = f"{node.name}: {error.message}; stopped there, after {done}"
             raise
         session.warnings[first_warning:] = [f"{node.name}: {text}" for text in session.warnings[first_warning:]]
-        results.append(NodeResult(node.number, node.name, result))
+        results.append(NodeResult(node=node.number, node_name=node.name, result=result))
         if code(result) and (remaining := [each.name for each in online[position:]]):
             session.warnings.append(f"stopped at {node.name}, before {', '.join(remaining)}")
             break

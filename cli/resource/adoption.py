@@ -15,6 +15,7 @@ from covey.components.management.declared.model.units import replace_quantities,
 from covey.components.records.declarations import RESOURCES_SECTION
 from covey.config.hints.suggestions import format_some
 from covey.config.labels import matches
+from covey.controllers.packages.unshipped import is_unshipped
 from covey.controllers.schema.classes import Attribute, ClassDescription, Field
 from covey.controllers.schema.conformance import checked_definition
 from covey.controllers.schema.queries import Row
@@ -50,7 +51,9 @@ async def fetch_cluster_file(session: Session, cls: str, of_node: int | None, se
 
     adoption = Adoption(stored, labels)
     for row in rows:
-        adoption.add(row, descriptions[row.class_version or None])
+        description = descriptions[row.class_version or None]
+        if not is_unshipped(description, row.attributes):
+            adoption.add(row, description)
     session.warnings += adoption.list_warnings()
     return await expand_dump(session, {"covey": dump["covey"], RESOURCES_SECTION: adoption.entries}, None)
 

@@ -106,6 +106,8 @@ def test_an_edit_of_a_shipped_plugin_is_drift_and_the_one_from_pip_returns(nodes
     (shipped,) = wait_for_gauges(node, lambda rows: rows[0].get("Package") and rows[0]["Pid"] != installed["Pid"])
     assert shipped["Digest"] == installed["Digest"]
     assert node.covey("cluster", "drift").code == 0
+    assert "has not shipped the plugin host" in node.covey("resource", "undefine", "Plugin", "host", "--yes").err
+    assert "host" not in node.covey("resource", "ls", "Plugin", "-o", "declarations").out
 
     (library,) = node.state.glob("packages/*/dial.py")
     library.write_text("INDEX = 2\n")

@@ -15,6 +15,7 @@ from covey.components.resources.change_roles import require_role
 from covey.components.resources.messages import CallFailed, Change, Changed, ChangeRequest, ChangeState
 from covey.components.resources.model.class_table import VersionTable
 from covey.components.resources.settings import Settings
+from covey.controllers.packages.unshipped import is_unshipped
 from covey.controllers.schema.classes import Action, ClassDescription, resource_path
 from covey.controllers.schema.conformance import (
     check_result,
@@ -264,7 +265,7 @@ class ChangeQueue:
             if supervisor.absences.is_in_doubt(change.path):
                 message = f"{query.cls} '{key_text(change.key)}' may still exist, although it is no longer listed"
                 raise ResourceExists(message, "nothing was defined; try again after the class's `settle` time")
-            if polled is not None:
+            if polled is not None and not is_unshipped(description, polled.resource.attributes):
                 raise ResourceExists(f"{query.cls} '{key_text(change.key)}' already exists", "nothing was defined")
             arguments: dict[str, Any] = {"cls": query.cls, "key": change.key, "values": change.values}
             return Change(change.call_id, "define", deadline, arguments)
@@ -282,6 +283,9 @@ class ChangeQueue:
         change.key = polled.resource.key
         arguments = {"cls": query.cls, "key": change.key, "stored": polled.resource.attributes}
         match query.what:
+            case "undefine" if not has_key and is_unshipped(description, polled.resource.attributes):
+                hint = "uninstall it with pip and run `covey reload`, or stop it with `covey plugin block`"
+                raise Refused(f"the cluster has not shipped the plugin {key_text(change.key)}", hint)
             case "undefine":
                 return Change(change.call_id, "undefine", deadline, arguments)
             case "set":

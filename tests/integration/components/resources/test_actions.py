@@ -146,8 +146,9 @@ def test_a_retry_never_runs_beside_an_action_that_timed_out(node: HostedNode, jo
     with pytest.raises(covey.Timeout):
         node.call("resources", "run", **job_arguments("Late", "1"))
     jobs.release("2")
-    with pytest.raises(covey.Retry, match="earlier Late of this resource timed out but is still running"):
+    with pytest.raises(covey.Retry, match="earlier Late of this resource timed out but is still running") as refusal:
         node.call("resources", "run", **job_arguments("Plain", "2"))
+    assert "`covey plugin restart jobs --node n1`" in refusal.value.hint
     with pytest.raises(covey.Retry):
         node.call("resources", "set", cls="Job", key="a", values={"Level": 1})
     node.call("resources", "run", **job_arguments("Plain", "2", key="b"))

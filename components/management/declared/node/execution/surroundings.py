@@ -20,6 +20,7 @@ from covey.components.resources.local.supervision import ControllerSupervisor
 from covey.components.resources.machine import ResourcesMachine
 from covey.components.resources.messages import DiscoverClass
 from covey.components.resources.rpc.failover_rules import managed_resources
+from covey.controllers.packages.unshipped import is_unshipped
 from covey.controllers.schema.classes import ClassDescription, resource_path
 from covey.controllers.schema.key_notation import names_resource
 from covey.errors import BadAttribute, CoveyError
@@ -141,6 +142,7 @@ class _LocalResources:
     def __init__(self, supervisor: ControllerSupervisor, description: ClassDescription) -> None:
         self._supervisor = supervisor
         self._poller = supervisor.poller
+        self._description = description
         self._cls = description.name
         self._nulls = {each.name: None for each in description.attributes if each.kind == "persistent"}
         """A persistent attribute that a resource lacks is known to be unset, so it is reported as None."""
@@ -148,7 +150,7 @@ class _LocalResources:
     def attributes(self, resource_id: str) -> Mapping[str, Any] | None:
         """Return a resource's attributes, or None if it does not exist. Unknown ones are left out."""
         polled = self._poller.resources.get(resource_path(self._cls, resource_id))
-        if polled is None:
+        if polled is None or is_unshipped(self._description, polled.resource.attributes):
             return None
         # If the dynamic attributes cannot be read, only the stored, persistent ones are known.
         attributes = self._nulls | (polled.resource.attributes if polled.unreadable else polled.attributes)

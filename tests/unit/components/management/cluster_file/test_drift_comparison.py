@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from covey.components.dcm.plugins.installed_code import PackageCode
 from covey.components.management.cluster_file.drift.comparison import (
     DriftReport,
     compare_reports,
@@ -31,6 +32,29 @@ def test_the_node_that_deviates_from_most_is_reported(fields: dict[str, Any], ex
     found = list(compare_reports({1: replace(USUAL, **fields), 2: USUAL, 3: USUAL}, {1: "n1", 2: "n2", 3: "n3"}))
     assert [(number, each.kind) for number, each in found] == ([(1, expected[0])] if expected else [])
     assert not expected or found[0][1].message.endswith(expected[1])
+
+
+@pytest.mark.parametrize(
+    ("library", "expected"),
+    [
+        (PackageCode("1", "x86", "a"), None),
+        (PackageCode("1", "arm", "b"), None),
+        (None, None),  # A node of 0.10.0 has no digests.
+        (PackageCode("1", "x86", "b"), "the plugin notes runs other code than on n2, n3: the files of lxml differ"),
+        (PackageCode("2", "x86", "b"), "the library lxml of the plugin notes is 2, but 1 on n2, n3"),
+        (PackageCode(), "the library lxml of the plugin notes is missing, but 1 on n2, n3"),
+    ],
+)
+def test_other_code_is_drift_unless_the_platform_explains_it(library: PackageCode | None, expected: str | None) -> None:
+    usual = replace(USUAL, code={"notes": {"lxml": PackageCode("1", "x86", "a")}})
+    first = replace(USUAL, code={"notes": {"lxml": library}} if library else {})
+    found = list(compare_reports({1: first, 2: usual, 3: usual}, {1: "n1", 2: "n2", 3: "n3"}))
+    assert [(number, each.message.startswith(expected or "")) for number, each in found] == [(1, True)] * bool(expected)
+
+
+def test_a_node_that_runs_a_shipped_version_does_not_lack_the_plugin() -> None:
+    shipped = replace(USUAL, plugins={}, shipped=frozenset({"notes"}))
+    assert not list(compare_reports({1: shipped, 2: USUAL}, {1: "n1", 2: "n2"}))
 
 
 @pytest.mark.parametrize(
