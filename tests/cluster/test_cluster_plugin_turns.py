@@ -1,9 +1,11 @@
 """Three real nodes take turns with the versions of a shipped plugin, and with the declarations of its classes."""
 
 import json
+import shutil
 
 import pytest
 import yaml
+from support.dcm.enrolling_nodes import configure, formed, generating_keys
 from support.packages import make_wheel
 from support.waiting import block_until
 
@@ -140,11 +142,11 @@ def test_resources_follow_their_plugin_forth_and_back_and_are_removed_before_it(
     assert lab.apply(lab.declare("2", 2, attribute="Quota") | added).code == 0
     assert (lab.versions, lab.resources) == (["2"] * 3, [(2, "2")] * 5)
 
-    assert lab.roll_back(good, "--undefine").code == 0
+    assert lab.roll_back(good, "--undefine", "--allow-irreversible").code == 0
     assert (lab.versions, lab.resources) == (["1"] * 3, [(1, "1")] * 4)
     lab.wait_for_no_drift()
 
-    assert lab.apply({}, "--prune", "--undefine").code == 0
+    assert lab.apply({}, "--prune", "--undefine", "--allow-irreversible").code == 0
     assert (lab.versions, lab.resources) == ([], [])
     lab.wait_for_no_drift()
 
@@ -156,6 +158,34 @@ def test_a_version_can_change_the_scope_of_a_class(lab):
     assert lab.apply(lab.declare("3", 3, scope="cluster")).code == 0
     assert lab.resources == [(3, "3"), (3, "3"), *[(2, "2")] * 3]
     lab.wait_for_no_drift()
+
+
+def test_wiped_hosts_get_the_plugin_and_then_its_resources_after_a_restore(nodes, tmp_path):
+    cluster = nodes(3, "process")
+    generating_keys(cluster)
+    configure(cluster, servers=1)
+    for node in cluster:
+        node.start()
+    formed(cluster[1], "n1 n2 n3", "n1")
+    cluster.wait_ready()
+    lab = Lab(cluster, tmp_path)
+    assert lab.apply(lab.declare("1", 1)).code == 0
+    backup = str(tmp_path / "registry.backup")
+    assert lab.run("registry", "backup", backup).code == 0
+    for node in cluster:
+        node.stop()
+        shutil.rmtree(node.state)
+    shutil.rmtree(lab.backend)
+
+    assert lab.run("registry", "restore", backup, "--node", str(cluster[1].file), "--yes", "--hold").code == 0
+    for node in cluster:
+        node.start()
+    formed(cluster[1], "n1 n2 n3", "n1")
+    assert (lab.versions, lab.resources) == ([], [])
+    assert lab.run("cluster", "resume", "--yes").code == 0
+    cluster.wait_ready()
+    lab.wait_for_no_drift()
+    assert (lab.versions, lab.resources) == (["1"] * 3, [(1, "1")] * 4)
 
 
 @pytest.mark.logs_traceback("no backend")

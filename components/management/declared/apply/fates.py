@@ -11,6 +11,7 @@ from covey.components.interfaces.fates import Fate
 from covey.components.interfaces.resources import DeclaredChange
 from covey.components.management.declared.model.declaration import Classes, is_built_in_file
 from covey.components.management.declared.model.fate import Circumstances, ability_of, decide_fate
+from covey.components.management.declared.model.packages import is_package_class
 from covey.components.management.declared.model.selectors import bind_selectors
 from covey.components.sections.plan import ClusterFile
 from covey.errors import ChangedMeanwhile, Refused
@@ -48,6 +49,7 @@ class Fates:
             row = replace(row, ability=ability_of(row.cls, can_restore=can_restore))
         circumstances = Circumstances(
             is_file=self.is_file(row.cls),
+            is_package=any(map(is_package_class, self.classes.get(row.cls, ()))),
             is_rollback=self.file.is_rollback,
             last_undeclared=self.last_undeclared.get(row.name),
             slip=self.slips.get(row.name, ""),

@@ -12,6 +12,7 @@ from covey.components.interfaces.cluster_file import NodeChange
 from covey.components.management.declared.model.actors import actor_name
 from covey.components.management.declared.model.declaration import PREFIX, SECTION, is_built_in_file
 from covey.components.management.declared.model.fate import decide_direct_deletion
+from covey.components.management.declared.model.packages import is_package_class
 from covey.components.management.declared.store.actors import fetch_actors, with_present_scopes
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.host import ResourcesHost
@@ -89,7 +90,8 @@ def _plan_deletion(apply: Apply, resource: PlacedResource, *, is_file: bool) -> 
     """Return the row of a deletion with its fate. Raises Refused if it may take a protected resource with it."""
     cls, key, node = resource
     declared = declared_resources(apply.before, {cls: apply.classes[cls]}, node)
-    fate = decide_direct_deletion(is_declared=(cls, key) in declared, is_file=is_file)
+    is_package = any(map(is_package_class, apply.classes[cls]))
+    fate = decide_direct_deletion(is_declared=(cls, key) in declared, is_file=is_file, is_package=is_package)
     apply.plan.node_changes = [NodeChange(SECTION, "", [node], cls, key, "release", "", fate=fate)]
     dependants = Dependants(apply, (), {resource})
     refuse_protected_dependants(dependants)

@@ -19,6 +19,8 @@ class Circumstances(NamedTuple):
 
     is_file: bool = False
     """Whether its class is covey's own `File`, whose controller keeps each content that it replaces."""
+    is_package: bool = False
+    """Whether it is shipped code, which holds no data."""
     is_rollback: bool = False
     last_undeclared: int | None = None
     """In a rollback, the last version of the settings that did not declare it."""
@@ -122,7 +124,7 @@ def _decide_removal(facts: DeclaredChange, circumstances: Circumstances) -> Fate
         return Fate("leave", (Cause.OTHER_VALUES,))
     if circumstances.is_rollback and origin is not Origin.CREATED:
         return _decide_return_to_original(facts, origin, is_file=circumstances.is_file)
-    return _decide_deletion(facts, origin, is_file=circumstances.is_file)
+    return _decide_deletion(facts, origin, circumstances)
 
 
 def _has_missed_release(managed_since: int | None, last_undeclared: int | None) -> bool:
@@ -167,14 +169,14 @@ def _decide_return_to_original(facts: DeclaredChange, origin: Origin, *, is_file
     return Fate("restore_original", (cause,), is_irreversible=not is_file)
 
 
-def _decide_deletion(facts: DeclaredChange, origin: Origin, *, is_file: bool) -> Fate:
+def _decide_deletion(facts: DeclaredChange, origin: Origin, circumstances: Circumstances) -> Fate:
     """Decide about a resource that covey may delete. The controller has one copy for removals, which that replaces."""
-    if facts.stays and is_file and origin is Origin.ADOPTED:
+    if facts.stays and circumstances.is_file and origin is Origin.ADOPTED:
         return Fate("restore_original", (Cause.ONLY_REVERTED,), detail=facts.stays)
     if facts.stays:
         return Fate("leave", (Cause.DECLINED,), detail=facts.stays)
     causes = () if origin is Origin.CREATED else (Cause.NOT_CREATED,)
-    if is_file:
+    if circumstances.is_file or circumstances.is_package:
         return Fate("delete", causes)
     if facts.ability is not Ability.RESTORE:
         return Fate("delete", causes, is_irreversible=True)
