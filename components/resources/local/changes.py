@@ -283,10 +283,8 @@ class ChangeQueue:
         change.key = polled.resource.key
         arguments = {"cls": query.cls, "key": change.key, "stored": polled.resource.attributes}
         match query.what:
-            case "undefine" if not has_key and is_unshipped(description, polled.resource.attributes):
-                hint = "uninstall it with pip and run `covey reload`, or stop it with `covey plugin block`"
-                raise Refused(f"the cluster has not shipped the plugin {key_text(change.key)}", hint)
             case "undefine":
+                _require_removable(description, polled.resource.attributes, change.key, is_declared=has_key)
                 return Change(change.call_id, "undefine", deadline, arguments)
             case "set":
                 change.values = checked_changes(description, query.values, query.as_text)
@@ -448,6 +446,15 @@ def _octal_warnings(description: ClassDescription, query: ChangeRequest) -> Iter
     for name, value in query.values.items():
         field = action.argument(name) if action else description.attribute(description.current_name(name))
         yield from octal_warnings(value, field)
+
+
+def _require_removable(
+    description: ClassDescription, attributes: Mapping[str, Any], key: Mapping[str, Any], *, is_declared: bool
+) -> None:
+    """Raise Refused for a plugin that would remain. A declaration may repeat a removal whose outcome is unknown."""
+    if is_unshipped(description, attributes) and not is_declared:
+        hint = "uninstall it with pip and run `covey reload`, or stop it with `covey plugin block`"
+        raise Refused(f"the cluster has not shipped the plugin {key_text(key)}", hint)
 
 
 def _awaits_first_discovery(change: PendingChange, owner: ControllerSupervisor | None) -> bool:
