@@ -78,7 +78,7 @@ def test_a_component_that_raises_is_undone(cluster, tmp_path):
     assert "in main" in result.out + result.err
     assert node.call("beta", "get") == "2"
 
-    ship_or_fail(node, tmp_path, {}, "--prune", "--undefine")
+    ship_or_fail(node, tmp_path, {}, "--prune", "--undefine", "--allow-irreversible")
     assert (plugin_states(node), list_directories_in_use(node)) == ({}, [])
 
 
@@ -99,12 +99,49 @@ def test_a_node_that_is_killed_during_a_switch_ends_with_the_declared_code(clust
     assert (list_shipped(node), read_code(node, "Alpha")) == ({"alpha": "2"}, "2")
 
 
-def test_a_new_node_is_ready_only_with_its_plugins_and_loses_them_with_its_cluster(nodes, cluster, tmp_path):
-    lab = cluster(1, isolation="process")
-    options = {"alpha": {"options": {"word": "+cluster"}}}
-    wheels = {"alpha": make_controller(tmp_path, "alpha", "1"), "beta": make_component(tmp_path, "beta", "1")}
-    ship_or_fail(lab[1], tmp_path, wheels, controllers=options)
-    assert read_code(lab[1], "Alpha") == "1+cluster"
+def test_a_node_has_the_plugins_of_the_cluster_that_it_is_in(nodes, tmp_path):
+    first, second, wanderer = lab = nodes(3, "process")
+    for node in lab:
+        node.start()
+    for node, name, version in ((first, "A", "1"), (second, "B", "2")):
+        node.wait_up()
+        node.call("dcm", "cluster_define", name=name)
+        node.wait_ready()
+        wheels = {"alpha": make_controller(tmp_path, "alpha", version)}
+        if name == "A":
+            wheels["beta"] = make_component(tmp_path, "beta", version)
+        ship_or_fail(node, tmp_path, wheels, controllers={"alpha": {"options": {"word": name}}})
+    first.define(wanderer, number=wanderer.number)
+    wanderer.wait_ready()
+    assert list_shipped(wanderer) == {"alpha": "1", "beta": "1"}
+    assert (read_code(wanderer, "Alpha"), wanderer.call("beta", "get")) == ("1A", "1")
+
+    second.define(wanderer, number=wanderer.number)
+    for target, code, plugins in (("B", "2B", ["alpha"]), ("A", "1A", ["alpha", "beta"])):
+        assert wanderer.covey("node", "move", "--to", target).code == 0
+        wanderer.wait_ready()
+        assert read_code(wanderer, "Alpha") == code
+        assert plugin_states(wanderer) == dict.fromkeys(plugins, "running")
+        assert len(list_directories_in_use(wanderer)) == len(plugins)
+
+    result = first.covey("node", "undefine", wanderer.name, "--yes")
+    assert result.code == 0, result.err
+    wanderer.wait("its plugins to go", lambda rows: "beta" not in states(rows), ask=("dcm", "plugins"))
+    assert len(list(wanderer.state.glob("*/packages/Plugin/*"))) == 1
+
+
+def test_a_new_node_that_cannot_start_a_plugin_is_not_ready(nodes, tmp_path):
+    first, second = nodes(2, "process")
+    second.file.write_text(second.file.read_text().replace("isolation: process", "isolation: inline"))
+    for node in (first, second):
+        node.start()
+        node.wait_up()
+    first.call("dcm", "cluster_define", name="lab")
+    first.wait_ready()
+    ship_or_fail(first, tmp_path, {"alpha": make_controller(tmp_path, "alpha", "1")})
+    first.define(second)
+    obstacles = second.wait("a failure", lambda rows: any(row.get("failed") for row in rows), ask=("dcm", "readiness"))
+    assert "`isolation: inline` cannot run a shipped plugin" in obstacles[0]["reason"]
 
 
 def test_options_of_the_node_file_and_the_plugin_commands_work(nodes, tmp_path):
@@ -120,7 +157,7 @@ def test_options_of_the_node_file_and_the_plugin_commands_work(nodes, tmp_path):
     assert read_code(node, "Alpha") == "1+early"
     assert node.covey("config", "check", str(node.file)).code == 0
     result = node.covey("reload", "-o", "json").data
-    assert (result["plugins"], result["warnings"]) == ([], [])
+    assert (result["plugins"], result.get("warnings")) == ([], None)
 
     drop_in.write_text("controllers: {alpha: {options: {word: +late}}}")
     assert node.covey("reload").code == 0
@@ -138,9 +175,9 @@ def test_options_of_the_node_file_and_the_plugin_commands_work(nodes, tmp_path):
 def test_a_switch_waits_for_a_running_action(cluster, tmp_path):
     node = cluster(1, isolation="process")[1]
     ship_or_fail(node, tmp_path, {"alpha": make_controller(tmp_path, "alpha", "1")})
-    data = node.state / "plugins" / "alpha"
+    data = node.state / "plugin-data" / "alpha"
     with ThreadPoolExecutor() as pool:
-        action = pool.submit(node.covey, "resource", "action", "Alpha", "one", "Wait")
+        action = pool.submit(node.covey, "resource", "run", "Alpha", "one", "Wait")
         block_until((data / "began").exists)
         applied = pool.submit(ship, node, tmp_path, {"alpha": make_controller(tmp_path, "alpha", "2")})
         block_until(lambda: len(list((node.state / "packages").glob("[0-9a-f]*"))) == 2)
@@ -161,7 +198,7 @@ def test_a_version_from_pip_gives_way_and_returns(nodes, tmp_path):
     ship_or_fail(node, tmp_path, {"alpha": make_controller(tmp_path, "alpha", "1")})
     assert read_code(node, "Alpha") == "1"
     result = node.covey("reload", "-o", "json").data
-    assert (result["plugins"], result["warnings"]) == ([], [])
-    ship_or_fail(node, tmp_path, {}, "--prune", "--undefine")
+    assert (result["plugins"], result.get("warnings")) == ([], None)
+    ship_or_fail(node, tmp_path, {}, "--prune", "--undefine", "--allow-irreversible")
     block_until(lambda: read_code(node, "Alpha") == "0")
     assert plugin_states(node) == {"alpha": "running"}

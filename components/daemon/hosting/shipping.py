@@ -153,9 +153,7 @@ class ShippingHandlers:
             raise Failed("a node with `isolation: inline` cannot run a shipped plugin", "install it there with pip")
         version = await asyncio.to_thread(read_version, self._local_node.layout.state_dir, name, reference)
         if owner := self._plugins.find_clash(version.candidates[0]):
-            hint = (
-                "rename the entry point" if owner.is_built_in else f"uninstall {owner.package}, and run `covey reload`"
-            )
+            hint = "rename the entry point, or uninstall the other package and run `covey reload`"
             raise Failed(f"{owner.package} has a plugin called {name} too", hint)
         return version
 
@@ -201,6 +199,11 @@ class ShippingHandlers:
 
     async def _restart(self, name: str, version: ShippedVersion | None) -> None:
         had_controller = bool(self._list_controllers(name))
+        for plugin in self._plugins.shipped.get(name, ()):
+            process = self._host.process_of(plugin)
+            self._daemon.crashed.pop(process, None)
+            if plugin.group == CONTROLLERS and process in self._daemon.runs.idle:  # It was kept for the next join.
+                await self._daemon.runs.end(process, STOP_TIMEOUT_SECONDS, keep=False)
         self._plugins.ship(name, version.candidates if version else ())
         self._host.configure(restart=[name])
         if had_controller or self._list_controllers(name):
