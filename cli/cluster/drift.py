@@ -18,9 +18,10 @@ DRIFT_EXIT_CODE = 3
 def command() -> int:
     """Show what differs between nodes, or between a node's file and what it runs.
 
-    Compares the versions of covey and its plugins, the shared secret, the liveness interval, `cluster.servers` with the
-    registry servers, and each node with the cluster's controller settings and declared resources. Also reports a node
-    file that has changed since it was loaded, or with which the node could not start again.
+    Compares covey's version, the plugins' versions, files and libraries, the shared secret, the liveness interval,
+    `cluster.servers` with the registry servers, and each node with the cluster's controller settings and declared
+    resources. Also reports a node file that has changed since it was loaded, or with which the node could not start
+    again.
 
     Exits with code 3 if anything differs or is unknown, as for a node that does not respond. A node that is in
     another cluster is left out.

@@ -33,6 +33,9 @@ def command(plan: bool, node: str | None, force: bool, if_safe: IfSafe) -> int:
     them. A failover service that runs here keeps its resources' settings until it is restarted, and is named.
     So are the declarations and conditions that no longer fit a controller's classes, also by --plan.
 
+    A plugin counts as upgraded if any of its files or libraries has changed. Unmet requirements and plugins with the
+    same name produce warnings. It is refused if another package would replace a plugin.
+
     Changed labels are stored in the cluster. A node that is offline or has no quorum warns, and stores them later.
     Failover services that no longer select the node leave it. It is refused if one would have nowhere to run.
 

@@ -19,9 +19,9 @@ ERROR_EXIT_CODE = 3
 def command() -> int:
     """Diagnose problems on this node, the other nodes and the network between them.
 
-    Checks each node's identity, state, local files, disk space, crashes, plugins, clock, version, listening addresses
-    and connectivity, and includes `covey cluster drift`. Each finding has a code (see `covey explain CODE`), a severity
-    and a suggested fix. On a node of the previous release, it also lists the upgrade steps that it can see.
+    Checks each node's identity, state, local files, disk space, crashes, plugins, libraries, clock, version, listening
+    addresses and connectivity, and includes `covey cluster drift`. Each finding has a code (see `covey explain CODE`),
+    a severity and a suggested fix. On a node of the previous release, it also lists the upgrade steps that it can see.
 
     Makes no changes, and also works on an offline or stopped node. Exits with code 3 on errors, and 0 if there are only
     warnings.
@@ -30,9 +30,7 @@ def command() -> int:
     try:
         return run_query(_fetch_findings, _render, timeout=30, code=_exit_code)
     except NoDaemon:
-        from covey.components.management.diagnostics.doctor.probes import check_stopped_node
-
-        findings = check_stopped_node(settings().state_directory)
+        findings = _check_without_daemon()
     except Overloaded as error:
         if "open_files" not in error.details:
             raise
@@ -40,6 +38,17 @@ def command() -> int:
 
         findings = [Finding("doctor.open_files", "error", None, error.message, error.hint)]
     return print_local_result(findings, _render, code=_exit_code(findings))
+
+
+def _check_without_daemon() -> list[Finding]:
+    from covey.components.management.diagnostics.doctor.requirements import check_own_requirements
+
+    # The other checks import the libraries that may be the reason why the node does not start.
+    if unmet := check_own_requirements(None, "this host"):
+        return unmet
+    from covey.components.management.diagnostics.doctor.probes import check_stopped_node
+
+    return check_stopped_node(settings().state_directory)
 
 
 async def _fetch_findings(session: Session) -> list[Finding]:

@@ -1,5 +1,6 @@
 """Which code runs: the listing, drift, reload and doctor for plugins that pip or uv installs, on real daemons."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from support.packages import make_wheel
 
 pytestmark = pytest.mark.cluster
 
+COVEY = Path(sys.executable).with_name("covey")
 UV = Path(sys.executable).with_name("uv")
 
 
@@ -131,6 +133,14 @@ def test_an_edit_of_a_shipped_plugin_is_drift_and_the_one_from_pip_returns(nodes
     assert node.covey("cluster", "drift").code == 0
 
 
+def test_doctor_names_the_library_that_keeps_a_node_from_starting(tmp_path):
+    unzip(make_wheel(tmp_path, "pydantic", "1.10", {"pydantic/__init__.py": ""}), tmp_path / "site")
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site"), "COVEY_STATE": str(tmp_path)}
+    result = subprocess.run([COVEY, "doctor"], env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 3, result.stderr
+    assert "covey requires pydantic<3" in result.stdout and "but 1.10 is installed" in result.stdout
+
+
 @pytest.mark.skipif(not UV.exists(), reason="needs uv")
 @pytest.mark.parametrize("requirement", ["pydantic<2", "pydantic"])
 def test_uv_installs_a_generated_package_only_if_that_keeps_covey_working(tmp_path, requirement):
@@ -141,7 +151,7 @@ def test_uv_installs_a_generated_package_only_if_that_keeps_covey_working(tmp_pa
     unzip(make_wheel(links, "pydantic", "2.0", {}), site)
     make_wheel(links, "pydantic", "1.0", {})
     make_wheel(links, "covey", "9", {})
-    subprocess.run([UV.with_name("covey"), "plugin", "new", "controller", "gauge"], cwd=tmp_path, check=True)
+    subprocess.run([COVEY, "plugin", "new", "controller", "gauge"], cwd=tmp_path, check=True)
     file = project / "pyproject.toml"
     file.write_text(file.read_text().replace('["covey"]', f'["covey", "{requirement}"]'))
     command = [UV, "pip", "install", "--python", python, "--offline", "--no-cache", "--no-build-isolation"]

@@ -8,7 +8,6 @@ import pytest
 from covey.components.dcm.plugins.clashes import describe_clashes, describe_takeovers
 from covey.components.dcm.plugins.installed_code import read_code
 from covey.components.dcm.plugins.requirements import find_closure
-from covey.components.management.diagnostics.doctor.probes import check_stopped_node
 from covey.plugins.discovery import Candidate, rescan
 from support.nodes.fake_packages import put_controller
 from support.packages import make_wheel
@@ -75,14 +74,6 @@ def test_unmet_requirements_are_named_also_for_the_libraries_of_the_node(tmp_pat
     assert first == "covey-gauge requires dial>=2, but 1.0 is installed"
     assert second == "covey-gauge requires needle, which is not installed"
     assert third.startswith("covey-gauge requires pluggy<1, but ")
-
-
-def test_doctor_names_an_unmet_requirement_of_covey_on_a_stopped_node(tmp_path, monkeypatch):
-    install(tmp_path / "site", "cronsim", "1.0", {})
-    monkeypatch.syspath_prepend(tmp_path / "site")
-    (finding,) = [each for each in check_stopped_node(tmp_path) if each.code == "doctor.requirement"]
-    assert finding.severity == "error"
-    assert "covey requires cronsim" in finding.message and finding.message.endswith("but 1.0 is installed")
 
 
 @pytest.mark.parametrize(

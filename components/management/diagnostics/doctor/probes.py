@@ -24,7 +24,6 @@ from covey.controllers.host import interfaces
 from covey.errors import LocalDamaged
 
 from .checks import check_disk_space, check_file_limit
-from .requirements import check_own_requirements
 
 MAX_PACKET_BYTES = 65535
 """Maximum IP packet size; the loopback interface reports one byte more."""
@@ -73,7 +72,6 @@ def check_stopped_node(state_dir: Path) -> list[Finding]:
                 read_document(path, kind, type_)
     except LocalDamaged as error:
         findings.append(Finding("doctor.damaged_file", "error", None, error.message, error.hint))
-    findings += check_own_requirements(None, "this host")
     return [*findings, *check_disk_space(None, "this host", *disk_space(layout.state_dir))]
 
 

@@ -13,7 +13,7 @@ from support.nodes.as_other_user import call_as
 
 ROLES = {
     "look": """
-        contributions features node_assess version readiness
+        plugin_listing contributions features node_assess version readiness
         stop_extensions moved_away failover_readiness
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_ls node_moving node_show
