@@ -66,6 +66,8 @@ class DeclaredHandlers:
         failed, invalid, unknown, or pending in a rollout. `fresh` first runs a discovery, for up to `wait` seconds.
         With `actor`, the node that acts for that controller responds. A caller below operator gets no messages.
         """
+        if actor and await self._declared.has_retired(actor):
+            return DeclaredStatus(0, [], [])
         if actor:
             node = await self._cluster.actors.require(actor, MAX_POLL_SECONDS)
             # The timeout leaves the other node ample time to wait for its discovery.

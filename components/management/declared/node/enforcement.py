@@ -15,6 +15,7 @@ from covey.components.interfaces.resources import DeclaredDifference, DeclaredSt
 from covey.components.management.declared.model.actors import actor_name, actor_number
 from covey.components.management.declared.model.declaration import source_name
 from covey.components.management.declared.model.removals import Removal
+from covey.components.management.declared.rollouts.driver import CATCH_UP_SECONDS
 from covey.components.management.declared.store.actors import fetch_actors, store_actors
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.management.declared.store.removals import drop_removals
@@ -96,6 +97,18 @@ class Enforcement:
         if controller not in self._as_actor:
             raise Retry(f"this node is not the actor of the controller {controller}")
         return self._as_actor[controller]
+
+    async def has_retired(self, controller: str) -> bool:
+        """Return whether a former actor has nothing left to do, and no node has its classes. Raises CoveyError.
+
+        That is so once a shipped plugin has been removed together with its resources.
+        """
+        mirror = self.own.mirror
+        running = self._host.machine.versions.cluster_classes.values()
+        if controller in running or controller not in mirror.actors.values():
+            return False
+        await mirror.catch_up_within(CATCH_UP_SECONDS, "the current declarations")
+        return not any(actor_name(controller) in each.nodes for each in mirror.rollout.wanted.values())
 
     def for_class(self, cls: str) -> DeclaredResources:
         """Return the actor's declarations if this node is the actor for a class, and otherwise the node's own."""
