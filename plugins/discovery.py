@@ -1,7 +1,7 @@
 """Discover installed plugins from package metadata, without importing them.
 
 Unreadable metadata affects only its own package. If names collide within a group, the built-in plugin wins, then the
-first by package name. The others are marked as shadowed. The controllers in `YIELDING` are exceptions.
+first by package name. The others are marked as shadowed. The plugins in `YIELDING` are exceptions.
 """
 
 import re
@@ -32,6 +32,8 @@ RESERVED = (*CORE, "broker", "bus", "controller", "controllers")
 RESERVED_PREFIXES = ("controller.", "client-", "join-")
 """Names that a plugin component cannot have."""
 YIELDING = {
+    ("covey.components", "covey-apps"): "App",
+    ("covey.controllers", "app"): "App",
     ("covey.controllers", "file"): "File",
     ("covey.controllers", "plugin"): "Plugin",
     ("covey.controllers", "postgresql"): "PostgresqlInstance",

@@ -16,7 +16,10 @@ OWN_LOGGERS = ("covey", "stdout", "stderr")
 TRACEBACK = "covey_traceback"
 """The key in a record's `extra` for a traceback that is already formatted."""
 
-_NOT_EXTRA = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "asctime", "message", TRACEBACK})
+SOURCE = "covey_source"
+"""The key in a record's `extra` for the name of the app on whose behalf a node logs it."""
+
+_NOT_EXTRA = frozenset({*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "asctime", "message", TRACEBACK, SOURCE})
 
 Level = Literal["debug", "info", "warning", "error", "default"]
 

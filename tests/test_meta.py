@@ -36,7 +36,7 @@ LAYERS = {
 }
 COMPONENT_PACKAGES = (
     "system", "interfaces", "records", "policy", "client", "operations",
-    "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
+    "apps", "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
     "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
     "management/backups", "management/failover",
 )  # fmt: skip

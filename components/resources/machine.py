@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import msgspec
 from covey.bus.machine import Abandoned, Address, Asked, Effect, Notify, Received, Reply, Send
 from covey.components.interfaces.resources import ClassListing
-from covey.controllers.schema.catalog import FILE_CLASS, Catalog, Versions
+from covey.controllers.schema.catalog import YIELDING_CLASSES, Catalog, Versions
 from covey.controllers.schema.selection import compile_selection
 from covey.errors import CoveyError
 
@@ -120,7 +120,7 @@ class ResourcesMachine:
         self._last_id = 0
         self._is_tick_due = False
         self._controllers_listed = False
-        self._file_controller_waits = False
+        self._yielding_controllers: set[str] = set()  # Those that wait for the others.
         self._builtin_versions: Versions = {}
         self._broadcast_versions: Versions | None = None
         self._published_versions: Versions = {}
@@ -181,7 +181,7 @@ class ResourcesMachine:
 
     def _tick(self, now: float) -> list[Effect]:
         self._is_tick_due = False
-        self._release_file_controller(now)
+        self._release_yielding_controllers(now)
         effects = self.writer.tick(now)
         for follower in self.followers:  # They come before the controllers, because they may request a read.
             effects += follower.tick(now)
@@ -246,7 +246,7 @@ class ResourcesMachine:
                 )
             case BuiltinClassesLoaded(classes):
                 self._builtin_versions = classes
-                self.catalog.reserve({cls: version for cls, version in classes.items() if cls != FILE_CLASS})
+                self.catalog.reserve({cls: version for cls, version in classes.items() if cls not in YIELDING_CLASSES})
                 return self._announce_versions()
             case ControllersListed(entries):
                 self._add_controllers(now, entries)
@@ -312,30 +312,38 @@ class ResourcesMachine:
 
     def _handle_appeared(self, now: float, supervisor: ControllerSupervisor) -> None:
         if self._may_yield(supervisor):
-            self._file_controller_waits = True
+            self._yielding_controllers.add(supervisor.name)
         else:
             supervisor.handle_appeared(now)
 
-    def _may_yield(self, supervisor: ControllerSupervisor) -> bool:
-        """Return whether this is the built-in controller of `FILE_CLASS`, and it does not have that class yet."""
-        is_built_in = FILE_CLASS in self._builtin_versions and self._builtin_versions[FILE_CLASS][2] == supervisor.name
-        return is_built_in and not supervisor.classes
+    def _find_yielding_class(self, supervisor: ControllerSupervisor) -> str | None:
+        """Return the one of `YIELDING_CLASSES` that belongs to this built-in controller, if any."""
+        built_in = (cls for cls in YIELDING_CLASSES if cls in self._builtin_versions)
+        return next((cls for cls in built_in if self._builtin_versions[cls][2] == supervisor.name), None)
 
-    def _release_file_controller(self, now: float) -> None:
-        """Start the built-in file controller after the others report their classes, as one may own `FILE_CLASS`."""
-        if not self._file_controller_waits:
+    def _may_yield(self, supervisor: ControllerSupervisor) -> bool:
+        """Return whether this is a built-in controller of `YIELDING_CLASSES` that does not have its class yet."""
+        return not supervisor.classes and self._find_yielding_class(supervisor) is not None
+
+    def _release_yielding_controllers(self, now: float) -> None:
+        """Start those built-in controllers after the others report their classes, as one may have the same name."""
+        if not self._yielding_controllers:
             return
         others = [each for each in self.controllers.values() if not self._may_yield(each)]
         if not any(each.state == "starting" and not each.reachable for each in others):
-            self._file_controller_waits = False
-            for supervisor in filter(self._may_yield, self.controllers.values()):
-                supervisor.handle_appeared(now)
+            waiting, self._yielding_controllers = self._yielding_controllers, set()
+            for supervisor in self.controllers.values():
+                if supervisor.name in waiting and self._may_yield(supervisor):
+                    supervisor.handle_appeared(now)
 
-    def _find_file_plugin(self, built_in: ControllerSupervisor) -> str:
-        """Return another controller that has `FILE_CLASS`, or is down and has stored resources of it, or ""."""
+    def _explain_yield(self, built_in: ControllerSupervisor) -> str:
+        """Say which controller has a built-in one's class, or is down and has stored resources of it, or return ""."""
+        cls = self._find_yielding_class(built_in)
+        assert cls is not None
         silent = [name for name, each in (self.controllers | self._unstarted).items() if not each.classes]
-        owners = [name for name in silent if any(each.cls == FILE_CLASS for each in self.writer.resources(name))]
-        return self.catalog.owner(FILE_CLASS) or next((name for name in owners if name != built_in.name), "")
+        owners = [name for name in silent if any(each.cls == cls for each in self.writer.resources(name))]
+        owner = self.catalog.owner(cls) or next((name for name in owners if name != built_in.name), "")
+        return owner and f"the class {cls} belongs to the controller '{owner}'"
 
     def _handle_controller_message(self, now: float, supervisor: ControllerSupervisor, message: Any) -> list[Effect]:
         if isinstance(message, Changed | CallFailed):
@@ -343,8 +351,8 @@ class ResourcesMachine:
             if effects is not None:
                 return effects
         match message:
-            case Described() if self._may_yield(supervisor) and (owner := self._find_file_plugin(supervisor)):
-                supervisor.yield_classes(message, f"the class {FILE_CLASS} belongs to the controller '{owner}'")
+            case Described() if self._may_yield(supervisor) and (reason := self._explain_yield(supervisor)):
+                supervisor.yield_classes(message, reason)
             case Described():
                 cluster_classes = supervisor.role.classes
                 if supervisor.handle_described(now, message, self.catalog):

@@ -10,7 +10,9 @@ from covey.errors import Failed
 
 PLUGIN_CLASS = "Plugin"
 
-PACKAGE_CLASSES = (PLUGIN_CLASS,)
+APP_CLASS = "App"
+
+PACKAGE_CLASSES = (PLUGIN_CLASS, APP_CLASS)
 """The built-in classes whose `PACKAGE_ATTRIBUTE` is the reference of a manifest."""
 
 PACKAGE_ATTRIBUTE = "Package"

@@ -15,7 +15,12 @@ Versions = dict[str, tuple[int, str, str]]
 """(version, fingerprint, controller) by class name, as exchanged between nodes."""
 
 FILE_CLASS = "File"
-"""Plugins could use this name before covey did, so it is not reserved, and a plugin that has it keeps it."""
+
+YIELDING_CLASSES = ("App", FILE_CLASS, "Plugin")
+"""Plugins could use these names before covey did, so they are not reserved, and a plugin that has one keeps it.
+
+Each is the only class of the built-in controller whose name is the same in lower case.
+"""
 
 
 class Catalog:

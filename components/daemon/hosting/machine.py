@@ -32,6 +32,9 @@ State = Literal["found", "running", "blocked", "failed", "incompatible"]
 DEFAULT_NEED = "registry.writes"
 """The function that a component waits for if it offers none."""
 
+KEPT_THROUGH_REJOIN = ("failover", "covey-apps")
+"""Failover's leases run down during a rejoin, so there is no time for a new process of it, nor for apps to stop."""
+
 START_TIMEOUT_SECONDS = 30.0
 """Seconds to report needed functions ready, for a component that declares no `start_timeout`."""
 
@@ -437,8 +440,7 @@ class HostMachine:
                 return []
         if hosted.declared.name == QUEUE_SERVICE and self._must_outlast_others(hosted):
             return []
-        # Failover's leases run down during a rejoin, so it has no time for a new process.
-        may_stay = self._moving or (self._rejoining and hosted.declared.name == "failover")
+        may_stay = self._moving or (self._rejoining and hosted.declared.name in KEPT_THROUGH_REJOIN)
         # Only a healthy process with current code, which will run again, is worth keeping for the next join.
         hosted.process_kept = may_stay and hosted.phase == "running" and hosted.enabled and not hosted.outdated
         hosted.phase, hosted.ready_by = "stopping", None

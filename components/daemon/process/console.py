@@ -35,7 +35,8 @@ class ConsoleLog(logging.Handler):
     def __init__(self, process: str) -> None:
         super().__init__()
         self._process = process
-        self._text_formatter = ScrubbingFormatter(f"%(asctime)s {process} %(levelname)s %(name)s: %(message)s")
+        layout = f"%(asctime)s %({log_handlers.SOURCE})s %(levelname)s %(name)s: %(message)s"
+        self._text_formatter = ScrubbingFormatter(layout, defaults={log_handlers.SOURCE: process})
         self._is_journal = journal.is_connected(descriptor)
         # A full pipe takes a long line in pieces, and another process's line between them would make it invalid JSON.
         self._needs_lock = is_json() and stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK)

@@ -208,7 +208,7 @@ def hosted_cluster(
     directory = Path(tempfile.mkdtemp(prefix="cv", dir=memory if memory.is_dir() else None))
     stack = AsyncExitStack()
     clock.loop.fastest = MAX_CLOCK_SPEEDUP if len(adapters) > 1 else 0.0
-    disabled = {name: {"enabled": False} for name in (*SHIPPED, *ON_REQUEST, "plugin")}
+    disabled = {name: {"enabled": False} for name in (*SHIPPED, *ON_REQUEST, "app", "plugin")}
     sections = {
         number: {"controllers": {**disabled, **settings}, "components": components or {}, "middleware": middleware}
         for number, settings in by_node.items()

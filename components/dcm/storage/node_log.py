@@ -23,7 +23,7 @@ from covey.bus.text.control_characters import escape_controls, indented_lines
 from covey.bus.text.timestamps import format_time
 from covey.components import SERVICE_PACKAGES
 from covey.config.secrets.known_secrets import scrub
-from covey.plugins.log_handlers import TRACEBACK, read_extra
+from covey.plugins.log_handlers import SOURCE, TRACEBACK, read_extra
 
 from .store import make_directory
 
@@ -70,10 +70,11 @@ def encode_record(record: logging.LogRecord, process: str, *, with_extra: bool =
 
     The node log has no `extra`, because its readers accept only strings.
     """
+    # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
+    component = _component_name(record.name) if process == "node" else process
     entry: dict[str, object] = {
         "at": format_time(record.created),
-        # The process "node" is the supervisor or a whole inline node, so only the logger tells the component.
-        "component": _component_name(record.name) if process == "node" else process,
+        "component": getattr(record, SOURCE, component),
         "level": record.levelname.lower(),
         "message": _sanitize(record.getMessage())[:MAX_TEXT_LENGTH],
         "logger": record.name,

@@ -20,7 +20,7 @@ from typing import NoReturn
 import psutil
 from covey.components.client.queues.job_function import JobFunction
 from covey.components.system.prctl import adopt_orphans
-from covey.controllers.commands.orphans import is_resource_tracker
+from covey.controllers.commands.descendants import kill_descendants
 from covey.controllers.commands.pidfd import pidfd_open
 
 from .attempt import run_attempt
@@ -70,12 +70,12 @@ def main(close_connections: Callable[[], None]) -> None:
             files = find_files()
             flush_files(files)  # Each copy of a buffer would be written.
         except BaseException as error:
-            _kill_descendants()
+            kill_descendants()
             _respond(channel, PackedError.pack(error))
             return
         _respond(channel, report)
     if report.unshareable:  # The worker starts another server, which does not preload.
-        _kill_descendants()
+        kill_descendants()
         return
     gc.freeze()  # A collection in a child would write to, and so copy, the pages of all these objects.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # The keepers inherit this mask, but no handler.
@@ -147,7 +147,7 @@ def _exit_after_worker(worker: int, attempts: socket.socket) -> None:
     poll.poll()
     attempts.shutdown(socket.SHUT_RDWR)  # A forked child of a dead worker may hold the other end open.
     time.sleep(EXIT_SECONDS)
-    _kill_descendants()
+    kill_descendants()
     os._exit(1)
 
 
@@ -161,28 +161,10 @@ def _supervise(keeper: _Keeper, count: int) -> None:
             continue
         keepers.remove(pid)
         if status:
-            _kill_descendants(spared=keepers | started_by_import)  # Its attempt's processes are now children here.
+            kill_descendants(spared=keepers | started_by_import)  # Its attempt's processes are now children here.
             time.sleep(RESTART_SECONDS)
             keepers.add(keeper.fork())
-    _kill_descendants()
-
-
-def _kill_descendants(spared: Iterable[int] = ()) -> None:
-    """Kill and reap the children that are not `spared`. Their children are then adopted, and are killed in turn.
-
-    A resource tracker is left to free what the others have left, after which it exits by itself.
-    """
-    skipped = set(spared)
-    while children := {child.pid for child in psutil.Process().children()} - skipped:
-        skipped.update(filter(is_resource_tracker, children))
-        for pid in children - skipped:
-            try:
-                os.kill(pid, signal.SIGKILL)
-            except PermissionError, ProcessLookupError:  # It runs as another user, or another thread has reaped it.
-                skipped.add(pid)
-        for pid in children - skipped:
-            with suppress(ChildProcessError):
-                os.waitpid(pid, 0)
+    kill_descendants()
 
 
 def _has_children() -> bool:
@@ -247,7 +229,7 @@ class _Keeper:
         exit_code = process.exitcode
         process.close()
         if _has_children():
-            _kill_descendants()
+            kill_descendants()
             # The next attempt may create shared memory under a name that the tracker is about to remove.
             psutil.wait_procs(psutil.Process().children(), TRACKER_SECONDS)
         return exit_code

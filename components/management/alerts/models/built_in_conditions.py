@@ -90,6 +90,12 @@ DEFINITIONS: dict[str, dict[str, Any]] = {
         "event": 'Code == "doctor.crash_loop"',
         "summary": "A component or controller keeps crashing.",
     },
+    "app-crashing": {
+        "class": "App",
+        "event": "Crashing == true",
+        "severity": "critical",
+        "summary": "An app keeps crashing.",
+    },
     "plugin-failed": {
         "class": "Finding",
         "event": 'Code == "doctor.plugin"',

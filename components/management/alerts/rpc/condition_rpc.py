@@ -80,9 +80,9 @@ from .condition_status import ConditionStatus, find_incompatibilities, read_defi
 from .findings import (
     class_findings,
     condition_findings,
-    file_plugin_findings,
     hidden_class_findings,
     orphan_findings,
+    taken_name_findings,
     webhook_findings,
 )
 from .health_queries import HealthQueries
@@ -259,7 +259,7 @@ class ConditionHandlers(SilenceHandlers):
             *limit_findings,
             *await silence_findings(self._bus, self._clock),
             *hidden_class_findings(self._health.monitor.classes.available()),
-            *await asyncio.to_thread(file_plugin_findings, table.rows(), table.names),
+            *await asyncio.to_thread(taken_name_findings, table.rows(), table.names),
             *orphan_findings(
                 {orphan: await orphans.count(orphan.cls, orphan.node) for orphan in orphaned}, table.names
             ),

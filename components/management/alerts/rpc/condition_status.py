@@ -229,6 +229,8 @@ class ConditionStatus:
                 *absences.get(condition.cls, ()),
                 *_undecided_problems(name, cluster),
             ]
+            if definition.get("built_in") and not variants:  # The controller of its class is turned off.
+                problems = [problem for problem in problems if problem.nodes]
             entries = [entry for group in cluster.undecided.values() for entry in group if entry.condition == name]
             undecided = {identity for entry in entries for identity in entry.ids}
             reports.append(

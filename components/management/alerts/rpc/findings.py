@@ -6,16 +6,19 @@ from covey.bus.text.node_names import NodeNames
 from covey.components.interfaces.conditions import FailingResponse
 from covey.components.interfaces.health import Finding
 from covey.components.interfaces.resources import ClassSummary
-from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, EVERY_CLASS, Record
+from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, Record
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.resources.rpc.orphans import Orphan
 from covey.config.hints.suggestions import format_some
-from covey.controllers.schema.catalog import FILE_CLASS
+from covey.controllers.schema.catalog import YIELDING_CLASSES
 from covey.controllers.schema.key_notation import key_text
 from covey.plugins.discovery import YIELDING, find_plugins
 
 from .condition_status import ConditionReport
 
 MAX_NAMED_RESOURCES = 3
+
+_KINDS = {"covey.components": "component", "covey.controllers": "controller"}
 
 
 def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Finding]:
@@ -51,25 +54,25 @@ def webhook_findings(problems: Sequence[tuple[Sequence[int], str]]) -> Iterator[
 def hidden_class_findings(available: Collection[str]) -> Iterator[Finding]:
     """Report the built-in conditions that are off, because their class is not among the available health classes."""
     for name, condition in BUILT_IN_CONDITIONS.items():
-        if condition.cls != EVERY_CLASS and condition.cls not in available:
+        if condition.cls in HEALTH_CLASSES and condition.cls not in available:
             message = f"the built-in condition {name} is off, because a plugin has a class named {condition.cls}"
             yield _warning("doctor.condition", [], message, "rename the plugin's class, and purge its old resources")
 
 
-def file_plugin_findings(classes: Iterable[ClassSummary], names: NodeNames) -> list[Finding]:
-    """Report the plugins that have the name of the class `File`, or of a controller in `YIELDING`. Blocks."""
+def taken_name_findings(classes: Iterable[ClassSummary], names: NodeNames) -> list[Finding]:
+    """Report the plugins that have the name of one of `YIELDING_CLASSES`, or of a plugin in `YIELDING`. Blocks."""
     reasons = [
         (
-            FILE_CLASS,
+            row.cls,
             row.nodes,
             f"on {names.format(row.nodes)}",
             f"the controller {row.controller} has a class of that name",
         )
         for row in classes
-        if row.cls == FILE_CLASS and row.controller != "file"
+        if row.cls in YIELDING_CLASSES and row.controller != row.cls.lower()
     ]
     reasons += [
-        (cls, [], "on this node", f"{plugin.package} has a controller named {plugin.name}")
+        (cls, [], "on this node", f"{plugin.package} has a {_KINDS[plugin.group]} named {plugin.name}")
         for plugin in find_plugins()
         if (cls := YIELDING.get((plugin.group, plugin.name))) and not plugin.is_built_in
     ]

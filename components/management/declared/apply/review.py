@@ -15,7 +15,7 @@ import msgspec
 from covey.bus.messages import Role
 from covey.bus.rpc.client import Client
 from covey.components.management.declared.model.declaration import SECTION, Declaration, declared_key, has_secret_file
-from covey.components.management.declared.model.packages import is_package_class
+from covey.components.management.declared.model.packages import is_package_class, with_app_defaults
 from covey.components.management.declared.model.selectors import decode_selector
 from covey.components.management.declared.model.units import (
     NO_UNIT,
@@ -124,7 +124,7 @@ class Review:
         # A whole version has all its sources, so a mapping that names anything else was stored by 0.9.0 as a value.
         among = wanted.keys() if self._file.is_rollback and not self._file.owner else None
         for name, entry in wanted.items():
-            explicit = self.spell_out_units(entry)
+            explicit = with_app_defaults(self.spell_out_units(entry), self.classes[entry["class"]])
             before = self.spell_out_units(_without_added_keys(stored[name])) if name in stored else None
             for problem in warn_about_octal_numbers({name: entry}, self.classes):
                 self._warnings.append(f"resources/{name}: {problem.message}")

@@ -4,10 +4,10 @@ A *package* is a declaration whose resource is code, such as a `Plugin`. It *pro
 that it names. No declaration stores that relation: a class's description names its controller, and so does an actor.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PACKAGE_CLASSES
+from covey.controllers.packages.manifest import APP_CLASS, PACKAGE_ATTRIBUTE, PACKAGE_CLASSES, PLUGIN_CLASS
 from covey.controllers.schema.classes import ClassDescription
 
 from .actors import actor_name
@@ -33,8 +33,22 @@ def is_unshipped(description: ClassDescription | None, attributes: Mapping[str, 
     return is_package_class(description) and attributes.get(PACKAGE_ATTRIBUTE) is None
 
 
+def with_app_defaults(entry: dict[str, Any], descriptions: Iterable[ClassDescription]) -> dict[str, Any]:
+    """Return the entry of an app with the defaults that it omits, and any other entry as it is.
+
+    An omitted attribute otherwise keeps its value, so that a rollback would leave a variable that a version has added.
+    """
+    for description in descriptions:
+        if description.name == APP_CLASS and is_package_class(description):
+            defaults = {each.name: each.default for each in description.attributes if each.has_default}
+            return entry | {"values": defaults | entry["values"]}
+    return entry
+
+
 def list_controllers(package: Declaration) -> set[str]:
-    """Return the controllers that a package names on any node."""
+    """Return the controllers that a package names on any node. An app brings none, whatever its name is."""
+    if package.cls != PLUGIN_CLASS:
+        return set()
     all_values = (package.values, *package.per_node.values())
     return {str(values[NAME_ATTRIBUTE]) for values in all_values if NAME_ATTRIBUTE in values}
 

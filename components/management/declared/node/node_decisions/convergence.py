@@ -180,7 +180,7 @@ class Convergence:
         # The new waits may hold a due change up, or require a newer discovery for it.
         due = ((name, declared.entries[name]) for name in work.due if self.sources.is_current(name))
         work.due = [name for name, entry in due if not entry.wait and entry.declared_at <= observation.listed_at]
-        if declared.has_packages:
+        if declared.has_plugins:
             self._keep_code_for_undos(now, declared, work)
         elif work.undos:
             self._delay_undos(now, cls, work)
@@ -199,7 +199,7 @@ class Convergence:
         """Return whether a class is missing after the undo of a package, so that no code is left for its own undos."""
         if observation.description or observation.expects_controller or declared.provision.is_going_back:
             return False
-        return any(each.has_packages and record.has_failed for each, _, record in self.workload.active())
+        return any(each.has_plugins and record.has_failed for each, _, record in self.workload.active())
 
     def _delay_undos(self, now: float, cls: str, work: Work) -> None:
         """Postpone the undos of `cls` that must wait for an undo in another class.

@@ -24,7 +24,7 @@ from covey.components.management.declared.node.state.workload import Workload
 
 def find_provision(host: Workload, cls: str) -> Provision:
     """Return how the packages of the node's own workload `host` stand for a class."""
-    package_classes = [each for each in host.classes.values() if each.has_packages]
+    package_classes = [each for each in host.classes.values() if each.has_plugins]
     if not package_classes or host.classes.get(cls) in package_classes:
         return Provision()
     description = host.observe(cls).description

@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 from covey.components.management.declared.model.assignment import Assignment
 from covey.components.management.declared.model.declaration import Declaration, Target, declared_key, is_built_in_file
 from covey.components.management.declared.model.halts import Verdict
-from covey.components.management.declared.model.packages import is_package_class
+from covey.components.management.declared.model.packages import is_package_class, list_controllers
 from covey.components.management.declared.model.units import Units, parse_quantities, with_units
+from covey.controllers.packages.manifest import PLUGIN_CLASS
 from covey.controllers.schema.classes import ClassDescription
 from covey.controllers.schema.file_declarations import is_absence
 from covey.controllers.schema.key_notation import key_text
@@ -215,6 +216,13 @@ class DeclaredClass:
         if self.description is None:
             return any(entry.declaration.is_package for entry in self.entries.values())
         return is_package_class(self.description)
+
+    @property
+    def has_plugins(self) -> bool:
+        """Whether the resources are packages that bring controllers, unlike apps."""
+        if self.description is None:
+            return any(list_controllers(each.declaration) for each in self.entries.values()) and self.has_packages
+        return self.description.name == PLUGIN_CLASS and self.has_packages
 
     def id_of(self, key: Mapping[str, Any]) -> str | None:
         """Return the id of the resource with a key, or None while the class is unknown."""
