@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from covey.bus.rpc.component_context import Local
-from covey.controllers.builtin.app.host_checks import find_account, read_secrets
+from covey.controllers.builtin.app.host_checks import find_account, read_secrets, read_traits
 from covey.controllers.commands.process_tags import TAG_VARIABLE, find_by_tag_variable
 from covey.controllers.packages.store import locate_version
 from covey.errors import Failed
@@ -34,7 +34,7 @@ _CREDENTIALS = struct.Struct("iII")
 def prepare_launch(release: Release, local: Local) -> Launch:
     """Return how to start a copy. This blocks. Raises Failed."""
     spec = release.spec
-    account = find_account(spec, local.settings)
+    account = find_account(spec, read_traits(local.settings))
     package = locate_version(local.state_dir, spec.package)
     if not package.is_dir():
         raise Failed(f"its package is missing from {package}")

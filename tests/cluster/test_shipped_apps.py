@@ -27,14 +27,17 @@ def write_secret(path, text):
 
 
 def read_log(node):
-    return node.covey("log", "show", "--last", "1000", "-s", 'component == "shop"').out
+    return node.covey("log", "show", "--last", "1000", "-s", 'component == "shop" && level == "info"').out
 
 
 def wait_for_copy(node, other_than=None):
     """Return the description of a copy that serves, and does not have this process id."""
-    return block_until(
-        lambda: (found := ask_app(node, "describe")) and found["pid"] != other_than and found, timeout=60
-    )
+
+    def ask():
+        copy = ask_app(node, "describe")
+        return copy if copy and copy["pid"] != other_than else None
+
+    return block_until(ask, timeout=30)
 
 
 @pytest.mark.logs_traceback("no database")
@@ -139,8 +142,8 @@ def test_without_overlap_the_old_copy_stops_first_and_returns_after_a_failure(no
         assert node.call("shop", "version") == version
     assert deploy(node, tmp_path, broken, Overlap=False).code != 0
     block_until(lambda: ask_app(node, "version") == "2", timeout=60)
-    succeed(node.covey("cluster", "rollback", "--yes", "--wait"))
-    assert node.call("shop", "version") == "2"
+    succeed(node.covey("cluster", "rollback", "2", "--yes", "--wait"))
+    assert node.call("shop", "version") == "1"
 
 
 @pytest.mark.extended
@@ -151,6 +154,6 @@ def test_an_app_that_keeps_crashing_raises_an_alert(nodes, tmp_path):
     succeed(deploy(node, tmp_path, wheel))
     flag.touch()
     os.kill(wait_for_copy(node)["pid"], signal.SIGKILL)
-    block_until(lambda: "fired" in node.covey("condition", "show", "app-crashing").out, timeout=90)
+    block_until(lambda: "critical: app-crashing fired" in node.log.read_text(), timeout=60)
     assert read_app(node)["Error"] == "it exited with code 1: \\x1b[2Jdisk is gone"
     assert "\x1b" not in node.log.read_text()

@@ -411,6 +411,7 @@ class ClusterFileHandlers:
                 raise not_running_error(planner.sections[0]) from None
         if not any(finding.severity == "error" for finding in combined.findings):
             combined.findings += await self._shipping.check_uses(file, combined, shipment)
+            combined.findings += await self._shipping.check_apps(file, combined)
             combined.findings += await check_failover_services(self._bus, file, combined)
             combined.findings += await check_declared_units(self._bus, file, combined)
             combined.warnings += await warn_of_refused_actions(self._bus, combined)

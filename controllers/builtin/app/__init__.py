@@ -19,7 +19,7 @@ from covey.controllers.runtime.lifecycle import teardown, validator
 from covey.errors import CoveyError, Failed, NoService, Retry
 from msgspec.structs import replace
 
-from .host_checks import check_node, find_account, is_user_ignored, read_secrets
+from .host_checks import check_node, find_account, read_secrets, read_traits
 from .interface import SERVICE, AppMethods, AppStatus, call_apps, call_host
 from .records import has_records, read_records
 from .spec import AppSpec, parse_spec
@@ -109,7 +109,7 @@ class App(Controller, Previewable):
         await self._change(lambda supervisor: supervisor.restart(name=resource.key["Name"]))
 
     async def _deploy(self, spec: AppSpec) -> dict[str, Any]:
-        await asyncio.to_thread(check_node, spec, (await self._fetch_local()).settings)
+        check_node(spec.user, await asyncio.to_thread(read_traits, (await self._fetch_local()).settings))
         spec = replace(spec, version=await asyncio.to_thread(self._unpack, spec))
         await self._change(lambda supervisor: supervisor.deploy(spec=spec))
         return spec.attributes
@@ -168,12 +168,13 @@ def _find_problem(resource: Resource) -> str:
 
 def _check_host(spec: AppSpec, local: Local) -> list[str]:
     """Raise Failed if the node refuses an app. Only warn of a missing user or secret, which the apply may bring."""
-    check_node(spec, local.settings)
+    node = read_traits(local.settings)
+    check_node(spec.user, node)
     warnings = []
-    if is_user_ignored(spec):
+    if node.ignores_user(spec.user):
         warnings.append(f"a lab cannot change to the user {spec.user}, so the app runs with all rights of the lab")
     try:
-        find_account(spec, local.settings)
+        find_account(spec, node)
         read_secrets(spec)
     except Failed as error:
         warnings.append(f"it cannot start yet: {error.message}")

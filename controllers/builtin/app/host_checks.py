@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from covey.config.fields.field_types import read_secret_file
 from covey.errors import Failed
 
@@ -22,27 +23,41 @@ class Account(NamedTuple):
     groups: list[int] | None = None
 
 
-def check_node(spec: AppSpec, settings: Mapping[str, Any]) -> None:
-    """Raise Failed if a node with these settings, which runs as this process does, must refuse an app."""
-    if settings["isolation"] == "inline":
-        raise Failed("an inline node cannot run an app", "remove `isolation: inline`, or start it with `covey run`")
-    if os.geteuid() == 0:
-        if spec.user is None:
-            raise Failed("this node runs as root, so an app needs a User", "name one, even if that is `root`")
-    elif is_user_ignored(spec) and not settings["lab"]:
-        text = f"this node runs as {_own_account().name}, so it cannot start an app as {spec.user}"
+class NodeTraits(msgspec.Struct, frozen=True):
+    """What decides whether a node runs an app. `user` is the name of the node's own."""
+
+    user: str
+    is_root: bool
+    is_lab: bool
+    is_inline: bool
+
+    def ignores_user(self, user: str | None) -> bool:
+        """Return whether an app names a user that the node cannot change to. Only a lab runs it all the same."""
+        return not self.is_root and user not in (None, self.user)
+
+
+def read_traits(settings: Mapping[str, Any]) -> NodeTraits:
+    """Return the traits of this process's node, given the `settings` that its components get. This blocks."""
+    account = _own_account()
+    return NodeTraits(account.name, account.uid == 0, settings["lab"], settings["isolation"] == "inline")
+
+
+def check_node(user: str | None, node: NodeTraits) -> None:
+    """Raise Failed if a node must refuse an app with this `User`."""
+    if node.is_inline:
+        hint = "remove that setting, or start the app with `covey run`"
+        raise Failed("`isolation: inline` allows no process for an app", hint)
+    if node.is_root and user is None:
+        raise Failed("the node runs as root, so an app needs a User", "name one, even if that is `root`")
+    if node.ignores_user(user) and not node.is_lab:
+        text = f"the node runs as {node.user}, so it cannot start an app as {user}"
         raise Failed(text, "run the node as root, or remove User to give the app the node's own rights")
 
 
-def is_user_ignored(spec: AppSpec) -> bool:
-    """Return whether an app names a user that this node cannot change to. Only a lab runs it all the same."""
-    return os.geteuid() != 0 and spec.user not in (None, _own_account().name)
-
-
-def find_account(spec: AppSpec, settings: Mapping[str, Any]) -> Account:
-    """Return the user that an app runs as. This blocks. Raises Failed."""
-    check_node(spec, settings)
-    if os.geteuid() != 0:
+def find_account(spec: AppSpec, node: NodeTraits) -> Account:
+    """Return the user that an app runs as on this host. This blocks. Raises Failed."""
+    check_node(spec.user, node)
+    if not node.is_root:
         return _own_account()
     assert spec.user is not None
     try:

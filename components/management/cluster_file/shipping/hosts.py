@@ -53,7 +53,7 @@ def find_obstacles(name: str, manifest: Manifest, nodes: Collection[str], hosts:
 
 def list_host_obstacles(name: str, manifest: Manifest, host: Host) -> Iterator[Obstacle]:
     """Yield why one node cannot run the plugin `name`."""
-    if host.is_inline:
+    if host.traits.is_inline:
         yield Obstacle("`isolation: inline` allows no process for a shipped plugin", USE_PIP)
     other = host.installed.get(name)
     if other is not None and canonicalize_name(other) != canonicalize_name(manifest.name):

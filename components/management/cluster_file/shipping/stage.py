@@ -7,12 +7,14 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from covey.components.dcm.node.state import LocalNode
+from covey.components.interfaces.cluster_file import Change
 from covey.components.management.cluster_file.controller_section import ControllerPlanner
 from covey.components.management.declared.model.declaration import GUARD_KEY, SECTION
-from covey.components.sections.plan import ClusterFile, Plan
+from covey.components.sections.plan import APPLICATIONS_SECTION, ClusterFile, Plan
 from covey.components.sections.section import locate_problems
 from covey.components.sections.service import revision_of
 from covey.config.loading.findings import Finding
+from covey.controllers.packages.manifest import APP_CLASS
 
 if TYPE_CHECKING:
     from .planner import RecentTrials, Shipment
@@ -48,3 +50,17 @@ class Shipping:
         from .uses import UseCheck
 
         return await locate_problems(file, await UseCheck(self._local_node, plan, shipment).run())
+
+    async def check_apps(self, file: ClusterFile, plan: Plan) -> list[Finding]:
+        """Return the errors of the apps in the valid plan of a whole file, and add the warnings to it."""
+        if not any(map(_may_concern_apps, plan.changes)):
+            return []
+        from .apps import AppCheck
+
+        return await locate_problems(file, await AppCheck(self._local_node, plan).run())
+
+
+def _may_concern_apps(change: Change) -> bool:
+    if change.section == SECTION:
+        return bool(change.after) and change.after["class"] == APP_CLASS
+    return change.section == APPLICATIONS_SECTION

@@ -14,6 +14,7 @@ from covey.components.interfaces.resources import call_resources
 from covey.components.management.declared.store.content_store import TRANSFER_TIMEOUT_SECONDS
 from covey.config.overrides import merge_settings
 from covey.controllers.api.base import Node
+from covey.controllers.builtin.app.host_checks import NodeTraits, read_traits
 from covey.controllers.packages.manifest import Manifest
 from covey.controllers.packages.platform import Platform, read_platform
 from covey.controllers.packages.store import unpack
@@ -28,7 +29,7 @@ class Host(msgspec.Struct, frozen=True):
     """What decides whether a node can run a package. `installed` has the package of each plugin that pip installed."""
 
     platform: Platform
-    is_inline: bool
+    traits: NodeTraits
     installed: dict[str, str]
 
 
@@ -66,8 +67,8 @@ class PackageTrialHandlers:
         """Return this node's platform, its isolation, and the plugins that are installed in its environment."""
         plugins = [each for each in await asyncio.to_thread(find_plugins) if each.group != HOOKS_GROUP]
         installed = {each.name: each.package for each in plugins if not each.shadowed}
-        is_inline = self._local_node.settings.config.isolation == "inline"
-        return Host(await asyncio.to_thread(read_platform), is_inline, installed)
+        traits = await asyncio.to_thread(read_traits, self._local_node.settings.sections)
+        return Host(await asyncio.to_thread(read_platform), traits, installed)
 
     @verb(Role.COMPONENT)
     async def package_try(self, *, order: TrialOrder) -> PackageTrial:

@@ -124,7 +124,8 @@ class Review:
         # A whole version has all its sources, so a mapping that names anything else was stored by 0.9.0 as a value.
         among = wanted.keys() if self._file.is_rollback and not self._file.owner else None
         for name, entry in wanted.items():
-            explicit = with_app_defaults(self.spell_out_units(entry), self.classes[entry["class"]])
+            entry = with_app_defaults(entry, self.classes[entry["class"]])
+            explicit = self.spell_out_units(entry)
             before = self.spell_out_units(_without_added_keys(stored[name])) if name in stored else None
             for problem in warn_about_octal_numbers({name: entry}, self.classes):
                 self._warnings.append(f"resources/{name}: {problem.message}")
