@@ -16,6 +16,7 @@ from typing import Any
 from covey.errors import Failed
 
 UV_INDEX_KEYS = ("index-url", "extra-index-url", "find-links", "no-index", "offline")
+_PIP_FALSE = ("0", "n", "no", "f", "false", "off")
 _PIP_INDEX_SETTING = re.compile(r"^[^=]*\.(index-url|extra-index-url|find-links|no-index)=", re.MULTILINE)
 
 
@@ -67,8 +68,21 @@ def _read_uv_settings(path: Path) -> dict[str, Any]:
     return document if path.name == "uv.toml" else dict(document.get("tool", {}).get("uv", {}))
 
 
+def has_pip_build_isolation() -> bool:
+    """Return whether pip's settings let it install what a build requires. This blocks."""
+    settings = dict(line.partition("=")[::2] for line in _list_pip_settings().stdout.splitlines())
+    for section in (":env:", "wheel", "global"):
+        if value := settings.get(f"{section}.no-build-isolation"):
+            return value.strip("'").lower() not in _PIP_FALSE  # Despite its name, false switches the isolation off.
+    return True
+
+
 def _has_pip_settings() -> bool:
-    command = [sys.executable, "-P", "-m", "pip", "config", "list"]
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    result = _list_pip_settings()
     # If pip cannot read its settings, it is chosen so that it reports why.
     return bool(result.returncode or _PIP_INDEX_SETTING.search(result.stdout))
+
+
+def _list_pip_settings() -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-P", "-m", "pip", "config", "list"]
+    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)

@@ -10,6 +10,7 @@ from covey.bus.threads import run_detached
 from covey.controllers.packages.platform import Platform, read_platform
 from covey.errors import Failed
 
+from .tool_choice import has_pip_build_isolation
 from .wheels import WheelFile, pack_installed, read_wheels
 from .workspace import Workspace
 
@@ -36,6 +37,10 @@ class Pip:
         """Return the wheels of a request. Raises ToolFailed or Failed."""
         output = Path(mkdtemp(dir=self.workspace.directory))
         command = [sys.executable, "-P", "-m", "pip", "wheel", f"--wheel-dir={output}", "--no-input"]
+        if await run_detached(has_pip_build_isolation, "build"):
+            command.append(_constrain_builds(self.workspace, request))
+        else:  # pip then installs nothing for a build, and refuses constraints for it.
+            command.append("--no-build-isolation")
         command += ["--disable-pip-version-check", "--progress-bar=off", *_list_arguments(self.workspace, request)]
         await self.workspace.run("pip", command)
         return await run_detached(lambda: read_wheels(sorted(output.iterdir())), "wheels")
@@ -57,15 +62,21 @@ class Uv:
         command += ["--no-editable", "--no-compile-bytecode", "--link-mode=copy", *_describe_target(self.platform)]
         # A source in the project's settings would take precedence over the constraint.
         command += [f"--no-sources-package={name}" for name in request.constraints]
+        command.append(_constrain_builds(self.workspace, request))
         await self.workspace.run("uv", [*command, *_list_arguments(self.workspace, request)], self.directory)
         return await run_detached(lambda: pack_installed(output), "wheels")
 
 
+def _constrain_builds(workspace: Workspace, request: Request) -> str:
+    """Return the option that keeps a build from looking for covey. It may use any version of covey's libraries."""
+    constraints = workspace.write_lines("build-constraints.txt", [request.constraints["covey"]])
+    return f"--build-constraint={constraints}"
+
+
 def _list_arguments(workspace: Workspace, request: Request) -> list[str]:
-    """Return the arguments that both tools take. A build may use any version of covey's libraries."""
+    """Return the arguments that both tools take."""
     constraints = workspace.write_lines("constraints.txt", list(request.constraints.values()))
-    for_builds = workspace.write_lines("build-constraints.txt", [request.constraints["covey"]])
-    arguments = [f"--constraint={constraints}", f"--build-constraint={for_builds}"]
+    arguments = [f"--constraint={constraints}"]
     if not request.with_libraries:
         arguments.append("--no-deps")
     return [*arguments, "--", request.target]
