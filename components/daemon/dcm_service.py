@@ -120,7 +120,7 @@ async def main(
     reload = ReloadHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, enrolment.find_listed_nodes)
     features = FeatureHandlers(rpc, host)
     readiness = ReadinessHandlers(rpc, plugins, host, enrolment.is_forming)
-    shipping = ShippingHandlers(rpc, plugins, host, controllers, plugin_handlers.lock, readiness.find_pending_settings)
+    shipping = ShippingHandlers(rpc, plugins, host, controllers, plugin_handlers.lock)
     local_node.adopt_plugins = shipping.adopt_cluster
     if isinstance(spawner, RestartingSpawner):
         spawner.find_directory = shipping.find_directory

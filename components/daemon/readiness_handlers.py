@@ -31,17 +31,13 @@ class ReadinessHandlers:
         self.missing_packages: Callable[[], Awaitable[list[PluginObstacle]]] | None = None
         """Returns the packages that the cluster ships to this node, and that have not started here."""
 
-    async def find_pending_settings(self) -> str:
-        """Return why the node does not run the cluster's controller settings yet, or ""."""
-        return await self.pending_settings() if self.pending_settings else ""
-
     @verb(Role.LOOK, read_only=True)
     async def readiness(self, request: Request) -> list[PluginObstacle]:
         """Return an obstacle for each controller or plugin component that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
         if await self._is_forming():
             return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
-        if reason := await self.find_pending_settings():
+        if self.pending_settings and (reason := await self.pending_settings()):
             reason = reason if may_see_data(request) else WITHHELD
             return [PluginObstacle(f"the cluster's controller settings are not applied yet: {reason}")]
         if self.missing_packages and (missing := await self.missing_packages()):

@@ -4,8 +4,10 @@ All users can read the versions. A version stays while `usage.py` has a mark for
 Versions share the files of equal wheels through hard links, so an edit of a project unpacks only the project's wheel.
 """
 
+import base64
 import csv
 import fcntl
+import hashlib
 import os
 import shutil
 import subprocess
@@ -127,7 +129,7 @@ def _find_unpacked_wheels(parent: Path, wheels: Collection[Wheel]) -> dict[Wheel
     """Return, for each of these wheels that another version has, that version and the wheel's files in it."""
     found = {}
     for version in _list_versions(parent):
-        with suppress(Failed, OSError):  # The wheels of a damaged version are fetched again.
+        with suppress(Failed, OSError, ValueError):  # The wheels of a damaged version are fetched again.
             for wheel in read_manifest(version).wheels:
                 if wheel in wheels and wheel not in found and (paths := _list_wheel_files(version, wheel)):
                     found[wheel] = version, paths
@@ -135,13 +137,28 @@ def _find_unpacked_wheels(parent: Path, wheels: Collection[Wheel]) -> dict[Wheel
 
 
 def _list_wheel_files(version: Path, wheel: Wheel) -> list[Path]:
-    """Return the paths of a wheel's files within a version, or none if one of them is missing."""
+    """Return the paths of a wheel's files within a version, or none if one of them is missing or was changed."""
     paths = []
     for distribution in distributions(name=wheel.filename.partition("-")[0], path=[str(version)]):
-        for name, *_ in csv.reader((distribution.read_text("RECORD") or "").splitlines()):
+        for name, digest, _ in csv.reader((distribution.read_text("RECORD") or "").splitlines()):
             # pip records scripts and data as `../../bin/NAME`, and then moves them into the target.
-            paths.append(Path(*(part for part in name.split("/") if part != "..")))
-    return paths if all((version / path).is_file() for path in paths) else []
+            path = Path(*(part for part in name.split("/") if part != ".."))
+            if not _is_intact(version / path, digest):
+                return []
+            paths.append(path)
+    return paths
+
+
+def _is_intact(path: Path, recorded: str) -> bool:
+    """Return whether a file exists and has the digest in its row of RECORD. Bytecode has none there."""
+    if not path.is_file():
+        return False
+    if not recorded:
+        return True
+    algorithm, _, expected = recorded.partition("=")
+    with path.open("rb") as file:
+        digest = hashlib.file_digest(file, algorithm).digest()
+    return base64.urlsafe_b64encode(digest).decode().rstrip("=") == expected
 
 
 def _link_files(version: Path, paths: list[Path], target: Path) -> None:

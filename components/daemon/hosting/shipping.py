@@ -8,7 +8,6 @@ import asyncio
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -36,9 +35,6 @@ log = logging.getLogger(__name__)
 ACTIONS_WAIT_SECONDS = 180.0
 """How long a switch waits for the plugin's running actions."""
 
-SETTINGS_WAIT_SECONDS = 5.0
-"""How long a switch waits for the cluster's newest options. Applying those may in turn wait for the switch."""
-
 CLEANUP_INTERVAL_SECONDS = 300.0
 
 _REFERENCE_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
@@ -54,7 +50,6 @@ class ShippingHandlers:
         host: ComponentHost,
         controllers: ControllerProcesses,
         lock: asyncio.Lock,
-        pending_settings: Callable[[], Awaitable[str]],
     ) -> None:
         self._rpc = rpc
         self._local_node = rpc.local_node
@@ -63,7 +58,6 @@ class ShippingHandlers:
         self._host = host
         self._controllers = controllers
         self._lock = lock
-        self._pending_settings = pending_settings
         self._start_check = StartCheck(rpc, plugins, host, controllers)
         self._cluster_dir: Path | None = None  # The cluster whose plugins these are.
         self._current: dict[str, ShippedVersion] = {}
@@ -159,7 +153,6 @@ class ShippingHandlers:
 
     async def _switch(self, name: str, version: ShippedVersion | None) -> None:
         cluster_dir = self._local_node.cluster_layout.directory
-        await self._wait_for_settings()
         reach_step("p1", self._local_node)
         try:
             await self._restart_when_idle(name, version)
@@ -173,13 +166,6 @@ class ShippingHandlers:
             await self._restore_current(name)
             raise
         reach_step("p4", self._local_node)
-
-    async def _wait_for_settings(self) -> None:
-        """Wait for the options that the same apply may have brought, since the plugin may not start without them."""
-        async for _ in Poll(0.05, timeout=SETTINGS_WAIT_SECONDS):
-            if not (reason := await self._pending_settings()):
-                return
-        raise Retry(f"the cluster's controller settings are not applied yet: {reason}")
 
     async def _restart_when_idle(self, name: str, version: ShippedVersion | None) -> None:
         """Restart a plugin once it runs no action. Between the attempts, actions and reloads may begin."""

@@ -51,8 +51,8 @@ def test_an_edit_fetches_only_its_own_wheel_and_all_can_read_the_compiled_files(
 
 
 @pytest.mark.system
-def test_a_wheel_with_a_missing_file_is_not_shared(tmp_path):
-    (unpack(tmp_path, "1") / "lib/__init__.py").unlink()
+def test_a_wheel_with_a_changed_file_is_not_shared(tmp_path):
+    (unpack(tmp_path, "1") / "lib/__init__.py").write_text("VALUE = 2")
     assert (unpack(tmp_path, "2") / "lib/__init__.py").read_text() == "VALUE = 1"
 
 
