@@ -1,7 +1,7 @@
 """Finds the declarations of the class `Plugin`, as they are stored and as a file would leave them."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -20,6 +20,8 @@ from covey.controllers.packages.manifest import PACKAGE_ATTRIBUTE, PLUGIN_CLASS
 from covey.controllers.schema.content import is_content_reference
 from covey.errors import ResourceNotFound
 
+MAX_MERGED_PROBLEMS = 5
+
 
 class DeclaredPlugin(NamedTuple):
     """A version of the plugin `name`, and the nodes for which a declaration has it. `per_node` makes several."""
@@ -32,6 +34,21 @@ class DeclaredPlugin(NamedTuple):
     def problem(self, message: str, hint: str = "") -> Problem:
         """Return an error at its declaration."""
         return problem_at((self.declaration,), message, hint)._replace(at_key=True)
+
+
+def merge_problems(problems: Iterable[Problem]) -> list[Problem]:
+    """Return one error for each place, since a file shows only the first, and many concern one plugin."""
+    by_path: dict[tuple[str | int, ...], list[Problem]] = {}
+    for problem in dict.fromkeys(problems):
+        by_path.setdefault(problem.path, []).append(problem)
+    merged = []
+    for group in by_path.values():
+        messages = [each.message for each in group[:MAX_MERGED_PROBLEMS]]
+        if more := len(group[MAX_MERGED_PROBLEMS:]):
+            messages.append(f"and {more} more")
+        hints = dict.fromkeys(each.hint for each in group if each.hint)
+        merged.append(group[0]._replace(message="; ".join(messages), hint="\n".join(hints)))
+    return merged
 
 
 @dataclass

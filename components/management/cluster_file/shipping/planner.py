@@ -26,7 +26,7 @@ from covey.config.loading.findings import Problem
 from covey.controllers.packages.manifest import PLUGIN_CLASS, Manifest, decode_manifest
 from covey.errors import Denied, Failed, KeyNotFound, Refused
 
-from .declared_plugins import DeclaredPlugin, DeclaredPlugins
+from .declared_plugins import DeclaredPlugin, DeclaredPlugins, merge_problems
 from .describer import Outcome, Settings, try_plugin
 from .descriptions import DESCRIPTIONS_PREFIX, PluginDescription, read_descriptions
 from .hosts import find_obstacles, survey_hosts
@@ -87,7 +87,7 @@ class PluginPlanner:
             await self._describe_all(declared, entries)
             await self._add_classes(entries)
             await self._check_sections(sections)
-        self._shipment.plan.findings += await locate_problems(self._file, self._problems)
+        self._shipment.plan.findings += await locate_problems(self._file, merge_problems(self._problems))
         return self._shipment
 
     async def _require_feature(self, changed: list[DeclaredPlugin]) -> None:

@@ -19,13 +19,13 @@ from covey.config.loading.findings import Problem
 from covey.controllers.schema.classes import from_wire
 from covey.controllers.schema.selection import field_types
 
-from .declared_plugins import DeclaredPlugin
+from .declared_plugins import DeclaredPlugin, merge_problems
 from .hosts import USE_PIP, survey_hosts
 from .planner import Shipment
 
 
 class UseCheck:
-    """The check of one valid plan. It concerns only the entries that change, and those whose plugin does."""
+    """The check of one plan. It concerns only the entries that change, and those whose plugin does."""
 
     def __init__(self, local_node: LocalNode, plan: Plan, shipment: Shipment) -> None:
         self._local_node = local_node
@@ -53,16 +53,19 @@ class UseCheck:
 
     async def run(self) -> list[Problem]:
         """Return the errors, and add the warnings to the plan."""
+        services = await read_planned(self._bus, self._plan, failover.SERVICES, GUARDS + "failover")
+        problems = list(self._check_services(services))
+        # A refused section `resources` is missing from the plan. A refused service is not, and no edit could save it.
+        if any(finding.severity == "error" for finding in self._plan.findings):
+            return merge_problems(problems)
         entries = await read_planned(self._bus, self._plan, PREFIX, GUARD_KEY)
         declarations = bind_selectors(as_declarations(entries), self._labels)
-        problems = await self._check_presence(declarations)
+        problems += await self._check_presence(declarations)
         problems += await asyncio.to_thread(list, self._check_unchanged(declarations))
-        services = await read_planned(self._bus, self._plan, failover.SERVICES, GUARDS + "failover")
-        problems += self._check_services(services)
         if self._causes:
             conditions = await read_planned(self._bus, self._plan, CONDITIONS_PREFIX, GUARDS + "conditions")
             self._plan.warnings += await asyncio.to_thread(list, self._warn_of_conditions(conditions))
-        return problems
+        return merge_problems(problems)
 
     def _is_written(self, prefix: str, name: str) -> bool:
         return prefix + name in self._plan.put
