@@ -243,7 +243,7 @@ def test_options_are_validated_by_the_new_code_and_hold_no_secret(site: Site) ->
     resources = {"s3": plugin(site.stage(options="token: covey.Secret"))}
     assert "region" in site.refusal(resources, controllers=OPTIONS)
     refusal = site.refusal(resources, controllers={"s3": {"options": {"token": "hunter2"}}})
-    print(refusal)
+    assert "a secret must be stored in a separate file" in refusal
     assert "hunter2" not in refusal
     secret = site.directory / "token"
     secret.write_text("hunter2")

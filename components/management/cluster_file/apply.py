@@ -409,8 +409,8 @@ class ClusterFileHandlers:
                 combined.merge(await planner.plan(file))
             except NoService:
                 raise not_running_error(planner.sections[0]) from None
+        combined.findings += await self._shipping.check_uses(file, combined, shipment)
         if not any(finding.severity == "error" for finding in combined.findings):
-            combined.findings += await self._shipping.check_uses(file, combined, shipment)
             combined.findings += await self._shipping.check_apps(file, combined)
             combined.findings += await check_failover_services(self._bus, file, combined)
             combined.findings += await check_declared_units(self._bus, file, combined)
