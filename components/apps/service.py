@@ -51,6 +51,8 @@ async def main(context: covey.ComponentContext) -> None:
     They go on through a rejoin, in which this process is kept: that has no time to wait for them.
     """
     context.bus.inherits_headers = False
+    if "apps" in context.kept and context.kept["apps"][0].local.cluster_id != context.local.cluster_id:
+        await _stop_apps(context)  # The rejoin has ended in a move.
     if "apps" not in context.kept:
         apps = NodeApps(context.local)
         context.kept["apps"] = apps, asyncio.create_task(apps.run())
@@ -63,9 +65,7 @@ async def main(context: covey.ComponentContext) -> None:
             await asyncio.shield(supervising)
     except asyncio.CancelledError:
         if not await _is_rejoining(context):
-            del context.kept["apps"]
-            await _stop_apps(context, apps)
-            supervising.cancel()
+            await _stop_apps(context)
         raise
 
 
@@ -85,9 +85,11 @@ async def _is_rejoining(context: covey.ComponentContext) -> bool:
         return False
 
 
-async def _stop_apps(context: covey.ComponentContext, apps: NodeApps) -> None:
+async def _stop_apps(context: covey.ComponentContext) -> None:
+    apps, supervising = context.kept.pop("apps")
     stopping = asyncio.create_task(apps.stop())
     while not stopping.done():
         await context.extend_stop(STOP_EXTENSION_SECONDS)
         await asyncio.wait([stopping], timeout=STOP_EXTENSION_SECONDS / 5)
+    supervising.cancel()
     stopping.result()

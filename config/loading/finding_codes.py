@@ -246,8 +246,8 @@ FINDINGS: dict[str, str] = {
     "release that ignores rollouts. See `covey cluster rollout status`.",
     "doctor.exposed_key": "A declared file has a private key and no `Mode`, and all users can read it. Declare a "
     "`Mode`. covey does not choose one, because that could lock out the service that reads the key.",
-    "doctor.name_taken": "A plugin has the class `File` or the controller `file`, and keeps it. Rename it in the "
-    "plugin to use the built-in one.",
+    "doctor.name_taken": "A plugin has the name of a built-in class or controller, such as `File`, `App` or `file`, "
+    "and keeps it. Rename it in the plugin to use the built-in one.",
     "doctor.orphaned": "Stored resources belong to a plugin that is not installed on their node. Reinstall it, or "
     "run `covey plugin purge NAME`.",
     "doctor.actor": "A controller has classes with `scope: cluster`, and no node acts for them, or the acting node "

@@ -7,7 +7,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
-from support.nodes.shipped_apps import USER, ask_app, deploy, is_running, make_app, read_app, start_nodes, steady_calls
+from support.nodes.shipped_apps import (
+    USER,
+    ask_app,
+    deploy,
+    is_running,
+    make_app,
+    read_app,
+    start_nodes,
+    steady_calls,
+    write_file,
+)
+from support.packages import make_wheel
 from support.waiting import block_until
 
 pytestmark = pytest.mark.cluster
@@ -157,3 +168,25 @@ def test_an_app_that_keeps_crashing_raises_an_alert(nodes, tmp_path):
     block_until(lambda: "critical: app-crashing fired" in node.log.read_text(), timeout=60)
     assert read_app(node)["Error"] == "it exited with code 1: \\x1b[2Jdisk is gone"
     assert "\x1b" not in node.log.read_text()
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="only a node that runs as root demands a user")
+def test_the_plan_refuses_what_a_node_must_not_run_and_warns_of_missing_grants(nodes, tmp_path):
+    node, inline = start_nodes(nodes, isolation="process")[1], start_nodes(nodes, isolation="inline")[1]
+    wheel = make_app(tmp_path, "1")
+    foreign = make_wheel(tmp_path, "shop", "2", {"shop.py": ""}, tag="cp39-cp39-win_amd64")
+
+    def plan(on=node, package=wheel, **values):
+        result = on.covey("cluster", "apply", write_file(tmp_path, package, **values), "--plan")
+        return " ".join((result.out + result.err).split())
+
+    assert "on n1, the node runs as root, so an app needs a User" in plan(User=None)
+    assert "on n1, `isolation: inline` allows no process for an app" in plan(on=inline)
+    assert "win_amd64" in plan(package=foreign)
+    assert "Run must be MODULE:NAME" in plan(Run="shop")
+    assert "runs as daemon, who has no entry in `applications`" in plan(User="daemon")
+    assert "this host has no user 'no-such-user'" in plan(User="no-such-user")
+    assert "warning" not in plan() + plan(User="root")
+    by_hand = node.covey("resource", "define", "App", "Name=shop", "Run=shop:app", f"Package=sha256:{'0' * 64}")
+    assert "needs a User" in by_hand.err

@@ -7,6 +7,7 @@ from importlib import import_module
 PACKAGES = {
     "bus": ["bus"],
     "controller": ["controllers.runtime"],
+    "covey-apps": ["components.apps"],
     "covey-queue": ["components.queue"],
     "dcm": [
         "components.dcm",

@@ -59,7 +59,8 @@ def test_alerts_that_notify_nobody_are_pointed_out(node: HostedNode, define: Cal
         define({"node_down": CHAT})
     assert "did you mean node-down?" in define({"node_down": NODE_DOWN | CHAT})
     assert define({"disk-full": NODE_DOWN}) == ""
-    silent = "service-down, service-blocked, backup-overdue, cluster-held, queues-down, queues-full, registry-full"
+    silent = "service-down, service-blocked, app-crashing, backup-overdue, cluster-held, queues-down, queues-full"
+    silent += ", registry-full"
     assert f"notify nobody: {silent};" in define({"node-down": CHAT})
     users = node.call("resources", "response_show", name="chat")["conditions"]
     assert users == ["etcd-full", "node-down", "node_down", "quorum-lost", "state-disk-full"]
