@@ -72,7 +72,7 @@ define create_environment
 		exit 1; \
 	fi; \
 	$(PYTHON) -m venv $$(test -L $(BIN)/python && ! $(BIN)/python $(IS_SUITABLE) && echo --clear) $(VENV) || exit; \
-	$(PIP_INSTALL) 'pip>=25.3,<26.2' 2>/dev/null || true
+	$(PIP_INSTALL) 'pip>=26.1,<26.2' 2>/dev/null || true
 endef
 
 # $(call install,REQUIREMENTS) installs them in $(VENV). pip uses one core, so another compiles covey meanwhile.

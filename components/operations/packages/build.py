@@ -164,7 +164,7 @@ class _Build:
 
 def _describe_versions(causes: str, platform: Platform) -> str:
     """Return the nodes' versions of those libraries that the causes of a failure name."""
-    words = {canonicalize_name(word) for word in re.findall(r"[\w-]+", causes)}
+    words = {canonicalize_name(word) for word in re.findall(r"[\w-]+", causes)}.intersection(PROVIDED)
     versions = [f"{name} {version}" for name, version in platform.versions.items() if name in words]
     return f"a plugin uses the nodes' own {', '.join(versions)}" if versions else ""
 

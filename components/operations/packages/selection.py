@@ -1,4 +1,4 @@
-"""Picks, from the wheels that a tool has collected, those that a node needs. Pure: no I/O.
+"""Picks, from the wheels that a tool has collected, those that a node needs.
 
 This chooses no versions. It follows the requirements with the node's markers, which may differ from the tool's.
 """
