@@ -139,7 +139,9 @@ def test_resources_follow_their_plugin_forth_and_back_and_are_removed_before_it(
     assert "is_package" not in lab.run("cluster", "dump").out
 
     added = {"more": {"class": "Bucket", "values": {"Name": "more", "Quota": 2}, "after": ["s3"]}}
-    assert lab.apply(lab.declare("2", 2, attribute="Quota") | added).code == 0
+    result = lab.apply(lab.declare("2", 2, attribute="Quota") | added)
+    assert result.code == 0
+    assert "no longer declares Size" not in result.err
     assert (lab.versions, lab.resources) == (["2"] * 3, [(2, "2")] * 5)
 
     assert lab.roll_back(good, "--undefine", "--allow-irreversible").code == 0

@@ -162,6 +162,10 @@ class Review:
             if attributes:
                 revised[name] = revised[name] | {"gives_back": sorted(attributes)}
 
+    def _describe_afterwards(self, cls: str) -> ClassDescription:
+        """Return the version of a known class that the file brings, or else the present one."""
+        return self.classes[cls][-1 if cls in self._file.classes else 0]
+
     def _is_restorable(self, cls: str) -> bool:
         versions = self.classes[cls]
         return bool(versions) and versions[0].is_restorable
@@ -194,7 +198,7 @@ class Review:
             return set()
         if not self._file.is_rollback and "gives_back" not in before:
             return set()
-        description = self.classes[after["class"]][0]
+        description = self._describe_afterwards(after["class"])
         old, new = msgspec.convert([before, after], list[Declaration])
         names: set[str] = set()
         for node in ("", *old.per_node, *new.per_node):  # "" stands for a node without overrides.
@@ -202,6 +206,8 @@ class Review:
             if self._file.is_rollback:
                 earlier |= old.for_node(node).values
             names |= _dropped_attributes(description, earlier, new.for_node(node).values)
+        if after["class"] in self._file.classes:  # The restored code cannot set what only the later code had.
+            names = {name for name in names if description.attribute(name)}
         return names - set(description.key)
 
     def complete(self, apply: Apply) -> None:
@@ -305,7 +311,7 @@ class Review:
         new = apply.after[name]
         if old.cls != new.cls or not self.classes[old.cls]:
             return
-        description = self.classes[old.cls][0]
+        description = self._describe_afterwards(old.cls)
         node_option = "" if new.has_actor else " --node NODE"
         dropped: dict[str, dict[str, str]] = {}  # By attribute, the key of the resource on each node.
         for node in apply.nodes_and_actors:
