@@ -187,7 +187,7 @@ async def main(
             await daemon.close()
 
 
-def _list_server_endpoints(config: Any, port: int) -> Sequence[str]:
+def _list_server_endpoints(config: Any, port: int) -> Sequence[tuple[str, int]]:
     section = getattr(config, "cluster", None)
     return section.endpoints(port) if section else ()
 

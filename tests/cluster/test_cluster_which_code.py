@@ -90,6 +90,12 @@ def test_other_code_on_one_node_is_listed_reported_and_reloaded(nodes, tmp_path)
     assert packages == ["covey-gauge"] * 2
     assert [row["Pid"] for row in wait_for_gauges(first, bool)] == [row["Pid"] for row in after]
 
+    shutil.rmtree(sites[0] / "covey_a-1.2.dist-info")
+    (sites[0] / "dial.py").write_text("broken(")
+    failed = second.covey("plugin", "restart", "gauge", "--node", "all")
+    assert failed.code == 1 and "stopped at n1, before n2" in failed.err
+    assert after[1]["Pid"] in second.processes()
+
 
 @pytest.mark.extended
 def test_an_edit_of_a_shipped_plugin_is_drift_and_the_one_from_pip_returns(nodes, tmp_path):
