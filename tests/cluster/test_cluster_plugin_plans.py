@@ -17,7 +17,7 @@ from covey.errors import InvalidFile
 from covey.testing import Cluster
 from support.nodes.as_other_user import call_as
 from support.nodes.fake_components import source
-from support.nodes.pages_plugin import install_pages
+from support.nodes.fake_packages import put_package
 from support.packages import make_manifest, make_wheel
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended, pytest.mark.xdist_group("plugin_plans")]
@@ -26,7 +26,7 @@ CODE = """
 import os, sys, time
 import covey, pydantic
 
-if "covey.components.management.cluster_file.shipping.inspection" in sys.modules:
+if {imports!r} and sys.argv[0].endswith("inspector.py"):
     with open({imports!r}, "a") as log:
         log.write("{version}\\n")
 {prelude}
@@ -51,6 +51,10 @@ class Controller(covey.Controller):
 
     @covey.action({first!r}, {action!r})
     def act(self, resource):
+        pass
+
+    @covey.action({first!r}, "Fill")
+    def fill(self, resource):
         pass
 """
 
@@ -99,7 +103,17 @@ OPTIONS = {"s3": {"options": {"region": "north"}}}
 def describe(attribute: str, action: str = "Empty") -> dict:
     text = {"type": "string", "kind": "persistent"}
     attributes = {"Name": text, attribute: text | {"writable": True, "optional": True}}
-    return {"version": 1, "key": ["Name"], "attributes": attributes, "actions": {action: {}}}
+    return {"version": 1, "key": ["Name"], "attributes": attributes, "actions": {action: {}, "Fill": {}}}
+
+
+def write_modules(name: str, cls: str, attribute: str = "Colour", **parts: str) -> dict[str, str]:
+    """Return the files of a controller. `parts` fill in `CODE`."""
+    parts = {"options": "region: str = ''", "prelude": "", "action": "Empty", "imports": "", "version": ""} | parts
+    description = {"covey": 4, "controller": name, "classes": {cls: describe(attribute, parts["action"])}}
+    return {
+        f"covey_{name}/__init__.py": CODE.format(first=cls, **parts),
+        f"covey_{name}/classes.yaml": yaml.safe_dump(description),
+    }
 
 
 def plugin(reference: str, name: str = "s3", nodes=("n2",)) -> dict:
@@ -125,12 +139,7 @@ class Site:
         """Stage a new version of a controller, and return its reference."""
         version = f"{next(self._versions)}.0"
         tag = parts.pop("tag", "py3-none-any")
-        parts = {"options": "region: str = ''", "prelude": "", "action": "Empty"} | parts
-        description = {"covey": 4, "controller": name, "classes": {cls: describe(attribute, parts["action"])}}
-        files = {
-            f"covey_{name}/__init__.py": CODE.format(imports=str(self.imports), version=version, first=cls, **parts),
-            f"covey_{name}/classes.yaml": yaml.safe_dump(description),
-        }
+        files = write_modules(name, cls, attribute, imports=str(self.imports), version=version, **parts)
         groups = {"covey.controllers": {name: f"covey_{name}:Controller"}} | (groups or {})
         wheel = make_wheel(self.directory, package or f"covey-{name}", version, files, entry_points=groups, tag=tag)
         return self.stage_wheel(wheel, needs)
@@ -168,7 +177,7 @@ def write_file(resources: dict | None, **sections) -> str:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("packages")
-    install_pages(directory / "site")
+    put_package(directory / "site", "covey-pages", write_modules("pages", "Page"), {"pages": "covey_pages:Controller"})
     with closing(Cluster(2, isolation="process", environment={"PYTHONPATH": str(directory / "site")})) as cluster:
         cluster.folder.chmod(0o711)
         for node in cluster:
@@ -284,12 +293,14 @@ def test_a_plugin_needs_a_package(site: Site) -> None:
 
 def test_a_failover_service_cannot_use_a_shipped_class(site: Site) -> None:
     def services(cls: str) -> dict:
-        check = {"class": cls, "key": "logs", "running": "Name == 'logs'", "check_only": True}
+        check = {"class": cls, "key": "logs", "start": "Fill", "stop": "Empty"}
         return {"web": {"nodes": ["n2"], "resources": [check], "fence": "none"}}
 
     assert "install the plugin with pip" in site.refusal(None, failover=services("Bucket"))
-    site.apply({"page": resource("Page", Body="text")}, failover=services("Page"))
+    site.apply({"page": resource("Page")})
+    site.node.call("dcm", "cluster_apply", text=write_file(None, failover=services("Page")), timeout=60)
     assert "install the plugin with pip" in site.refusal({"pages": plugin(site.stage("pages", "Page"), "pages")})
+    assert site.node.covey("failover", "undefine", "web", "--yes").code == 0
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="calls as another user")

@@ -44,7 +44,7 @@ class Shipping:
         return shipment
 
     async def check_uses(self, file: ClusterFile, plan: Plan, shipment: Shipment) -> list[Finding]:
-        """Return the errors that the plugins cause in the valid plan of a whole file, and add the warnings to it."""
+        """Return the errors that the plugins cause in the plan of a whole file, and add the warnings to it."""
         if not plan.changes or not (shipment.before or shipment.after):
             return []
         from .uses import UseCheck

@@ -37,7 +37,7 @@ ROLES = {
         audit controllers_start define_message function_wait health life plugin_state ready registry_begin renew
         is_rejoining
         locate step extend_stop component_assignment component_raised component_started drift_report settings_commit
-        controllers_dependents
+        controllers_dependents package_host package_try
         controllers_try controllers_wait controllers_catch_up controller_is_current applications_catch_up
     """,
 }
