@@ -17,12 +17,12 @@ ROLES = {
         stop_extensions moved_away failover_readiness
         address_ls called cluster_ls cluster_places cluster_status components definition_gone describe doctor
         enrol join_message local network_explain network_ls network_traffic node_ls node_moving node_show
-        component_wake components_settled node_verdict ping plugins subnet_ls verdict whereabouts
+        component_wake components_settled node_verdict ping plugins subnet_ls verdict whereabouts plugins_shipped
     """,
     "operator": """
         cluster_apply cluster_diff cluster_dump cluster_halted_steps cluster_resume cluster_rollback
         cluster_offline cluster_online log_audit log_show network_measure node_offline node_online node_uses
-        cluster_drift cluster_history node_boot_log plugin_why settings_status
+        cluster_drift cluster_history node_boot_log plugin_why settings_status platform
     """,
     "admin": """
         address_define address_modify address_undefine cluster_define cluster_modify cluster_undefine network_define
@@ -30,7 +30,7 @@ ROLES = {
         node_send node_tokens node_tokens_cancel node_undefine plugin_block plugin_unblock registry_define_server
         registry_offline registry_online registry_undefine_server reload subnet_define subnet_modify subnet_undefine
         node_readmit node_replace registry_quota plugin_restart plugin_log_level support_report
-        daemon_id restart_begin restart_check
+        daemon_id restart_begin restart_check plugin_switch package_permit
     """,
     "component": """
         cluster_erase network_try node_other_cluster doctor_report health_brief component_troubled
