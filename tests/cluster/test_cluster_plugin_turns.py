@@ -184,6 +184,8 @@ def test_wiped_hosts_get_the_plugin_and_then_its_resources_after_a_restore(nodes
         node.start()
     formed(cluster[1], "n1 n2 n3", "n1")
     assert (lab.versions, lab.resources) == ([], [])
+    planned = lab.run("cluster", "resume", "--plan").out
+    assert all(cls in planned for cls in ("Bucket", "Mount", "Plugin"))
     assert lab.run("cluster", "resume", "--yes").code == 0
     cluster.wait_ready()
     lab.wait_for_no_drift()

@@ -43,7 +43,7 @@ from covey.components.records.hold import REMOVALS_KEY
 from covey.components.records.registry_keys import NODES_PREFIX
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.rpc.class_variants import ClassVariants
-from covey.components.sections.plan import ClusterFile, Plan
+from covey.components.sections.plan import ClusterFile, Plan, PlannedClass
 from covey.components.sections.section import SectionPlanner
 from covey.components.sections.service import read_stored
 from covey.config.loading.findings import Problem
@@ -86,6 +86,8 @@ class Planner:
         current = await section.read()
         stored = current.stored[SECTION]
         await self._variants.wait_for_reports()
+        if self._rollouts.is_held and file.plugins:
+            file = await self._with_returning_classes(file)
         review = await Review.load(self._bus, self._variants, file, stored.values, entries)
         resolved, content_plan = await self._contents.resolve(file, entries, stored.values, review.classes)
         revised = await review.revise(self._bus, resolved.entries, stored.values)
@@ -118,6 +120,18 @@ class Planner:
         plan.warnings += describe_ignored_nodes(apply.written, actors)
         await self._plan_work(apply, revised)
         return plan
+
+    async def _with_returning_classes(self, file: ClusterFile) -> ClusterFile:
+        """Add the classes that online nodes lack until the end of a hold gives them their shipped plugins again."""
+        table = self._variants.table
+        numbers = {entry.value["name"]: entry.value["number"] for entry in await read_prefix(self._bus, NODES_PREFIX)}
+        returning = {}
+        for plugin in file.plugins:
+            online = {numbers.get(name) for name in plugin.nodes}.intersection(table.nodes)
+            for description in plugin.classes:
+                if online.difference(table.nodes_with(description["name"])):
+                    returning[description["name"]] = PlannedClass(description, plugin.nodes)
+        return msgspec.structs.replace(file, classes=returning | file.classes)
 
     async def _plan_work(self, apply: Apply, listed: Collection[str]) -> None:
         """Take steps 4 to 9 of the module's list for a valid file, which has the declarations `listed`."""
