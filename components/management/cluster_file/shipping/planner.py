@@ -15,6 +15,7 @@ from covey.components.dcm.node.state import LocalNode
 from covey.components.interfaces.resources import call_resources
 from covey.components.management.cluster_file.controller_section import ControllerPlanner, PlannedEntries
 from covey.components.management.cluster_file.controller_settings import digest_of
+from covey.components.management.declared.apply.package_contents import missing_wheels_error
 from covey.components.management.declared.store.content_store import TRANSFER_TIMEOUT_SECONDS
 from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.sections.plan import ClusterFile, Plan, PlannedClass, PlannedPlugin
@@ -148,10 +149,14 @@ class PluginPlanner:
     async def _read_manifest(self, plugin: DeclaredPlugin) -> Manifest | None:
         resources = call_resources(self._bus, timeout=TRANSFER_TIMEOUT_SECONDS)
         try:
-            return decode_manifest(await resources.content(reference=plugin.reference))
+            manifest = decode_manifest(await resources.content(reference=plugin.reference))
+            # A trial would report only the reference of the first chunk that it misses.
+            if await resources.content_missing(references=manifest.chunks):
+                raise missing_wheels_error(manifest, is_rollback=self._file.is_rollback)
         except (Failed, KeyNotFound) as error:
             self._problems.append(plugin.problem(error.message, error.hint))
             return None
+        return manifest
 
     async def _fits_nodes(self, plugin: DeclaredPlugin, manifest: Manifest) -> bool:
         self._hosts = self._hosts or await survey_hosts(self._local_node)
