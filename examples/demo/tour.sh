@@ -25,13 +25,16 @@ node:   # needed only because these nodes share a host
 END
 sed -e s/day/night/ -e "s/servers: .*/servers: [$net.4]/" day.yaml >night.yaml
 
-# pip installs the plugin into the temporary directory, where only these nodes look for it.
 cp -r "$examples/demo/covey-spool" .
-mkdir plugins
-export PYTHONPATH=$PWD/plugins
-export TMPDIR=$PWD # An interrupted pip leaves its files there.
-export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
-export PIP_NO_BUILD_ISOLATION=0 # pip inverts this variable. The build then downloads nothing.
+cat >cluster.yaml <<END
+covey: 1
+resources:
+  spool:
+    class: Plugin
+    values: {Name: spool, Package: {source: ./covey-spool}}
+END
+export TMPDIR=$PWD # An interrupted build leaves its files there.
+export PIP_NO_INDEX=1 PIP_NO_BUILD_ISOLATION=0 # pip inverts the second variable. The build then downloads nothing.
 
 # The second cluster forms in the background, so that step 5 need not wait for it.
 covey cluster secret new night.secret &>yew.log || { cat yew.log; exit 1; }
@@ -55,12 +58,9 @@ run 'covey node ls'
 say "2. A controller is a Python plugin that adds a class of resource: here, a queue of mail"
 run 'cat covey-spool/covey_spool/__init__.py'
 
-say "Running nodes load it through its package's entry point"
-run 'grep -A1 entry-points covey-spool/pyproject.toml'
-# With --target, pip ignores the installed covey, and without --no-deps it would look for another in the index.
-run 'pip install --quiet --no-deps --target plugins ./covey-spool   # plugins/ is on PYTHONPATH'
-run 'for node in ash elm oak; do echo $node:; covey --state $node reload; done'
-await covey cluster wait-for ready
+say "Declare it in the cluster file. The command builds the package, and the cluster ships it"
+run 'cat cluster.yaml'
+run 'covey cluster apply cluster.yaml'
 
 say "Every node now has a Spool, and any node can read them all"
 run 'd=plugin-data/spool; mkdir -p {ash,elm,oak}/$d   # self.node.data'
@@ -91,11 +91,12 @@ run 'covey resource ls Spool --fresh'
 
 say "5. Meanwhile, the node yew has formed a second cluster, night. Make oak known there too"
 await covey --state yew cluster wait-for ready
+run 'covey --state yew cluster apply cluster.yaml 2>&1 | tail -1   # night ships its own plugins'
 run 'token=$(covey --state oak node prepare)'
 run "covey --state yew node define $net.3 --token \$token"
 
 say "oak moves without a restart, and takes its resources along"
-run 'covey --state oak node move --to night'
+run 'covey --state oak node move --to night 2>&1 | fold -sw 100'
 await covey --state yew cluster wait-for ready
 run 'covey --state yew resource ls Spool --fresh'
 

@@ -50,7 +50,7 @@ def test_the_tour_shows_each_step_on_a_few_screens() -> None:
         output, _ = demo.communicate()
     print(output)
     assert demo.returncode == 0
-    assert len(output.splitlines()) <= 160
+    assert len(output.splitlines()) <= 165
     assert not [line for line in output.splitlines() if len(line) > 100]
     steps = ["elm +mail +3", "resources > resources@elm", "action +ok", "oak +down", "elm +mail +0"]
     steps += ["to +night", "oak +mail +2", "What to try next"]
@@ -67,7 +67,7 @@ def test_the_failover_demo_succeeds() -> None:
     ("script", "cue", "number"),
     [
         ("tour.sh", "$ export", signal.SIGTERM),
-        ("tour.sh", "$ pip install", signal.SIGHUP),
+        ("tour.sh", "$ covey cluster apply", signal.SIGHUP),
         ("tour.sh", "# 3.", signal.SIGINT),
         ("failover.sh", "lab: n2 started", signal.SIGINT),
     ],
