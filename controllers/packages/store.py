@@ -196,7 +196,8 @@ def _measure_wheel(path: Path) -> int:
 def _install(wheels: list[Path], target: Path, scratch: Path) -> None:
     """Unpack wheels and compile their bytecode, which a plugin's process does not write."""
     options = ("--quiet", "--no-index", "--no-deps", "--no-cache-dir", "--root-user-action=ignore")
-    command = [sys.executable, "-P", "-m", "pip", "--isolated", "install", *options, f"--target={target}", *wheels]
+    arguments = (*options, f"--target={target}", *map(str, wheels))
+    command = [sys.executable, "-P", "-m", "pip", "--isolated", "install", *arguments]
     # The host's settings are for other installations, and its temporary directory may be small.
     environment = os.environ | {"PIP_CONFIG_FILE": os.devnull, "TMPDIR": str(scratch)}
     result = subprocess.run(

@@ -200,8 +200,9 @@ class ShippingHandlers:
         async with self._lock:
             if cluster_dir != self._cluster_dir:
                 raise Retry("this node has left the cluster")
+            reference = version.reference if version else None
             try:
-                await asyncio.to_thread(mark_used, cluster_dir, PLUGIN_CLASS, name, version and version.reference)
+                await asyncio.to_thread(mark_used, cluster_dir, PLUGIN_CLASS, name, reference)
             except OSError as error:
                 raise Failed(f"cannot record the version of {name} in {cluster_dir}: {error.strerror}") from None
             if version is None:
