@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 
 from covey import __version__
 from covey.bus.rpc.typed.results import Result
@@ -29,6 +28,8 @@ class Platform(Result, frozen=True):
 
 def read_platform() -> Platform:
     """Return the platform of this process."""
+    from importlib.metadata import PackageNotFoundError, version
+
     from packaging.markers import default_environment
     from packaging.tags import sys_tags
 
