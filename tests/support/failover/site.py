@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -127,10 +127,10 @@ class Network:
     `subnets` has the first three bytes of each interface's addresses.
     """
 
-    def __init__(self, subnets: dict[str, str]) -> None:
+    def __init__(self, subnets: dict[str, str], names: Sequence[str] = NAMES) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="cv", dir="/tmp"))
         self.client = Host("client", self.directory / "client.log")
-        self.hosts = {name: Host(name, self.directory / f"{name}.log") for name in NAMES}
+        self.hosts = {name: Host(name, self.directory / f"{name}.log") for name in names}
         self._subnets = subnets
         for interface, subnet in subnets.items():
             self.client.run(f"ip link add br-{interface} up type bridge; ip addr add {subnet}.9/24 dev br-{interface}")

@@ -7,7 +7,7 @@ import struct
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -56,6 +56,7 @@ systemctl daemon-reload
 systemctl start systemd-journald dbus.socket dbus
 journalctl --flush
 systemctl log-target journal
+{early_script}
 systemctl start --no-block multi-user.target
 """
 
@@ -78,12 +79,12 @@ def unavailable() -> str:
 class Hosts:
     """The hosts, their network and their power switches. `close` removes everything."""
 
-    def __init__(self, shared_data: bool = True) -> None:
+    def __init__(self, shared_data: bool = True, names: Sequence[str] = NAMES) -> None:
         self._shared_data = shared_data
         self._disks = ("state",) if shared_data else ("state", "data")
         self._cleanup = ExitStack()
         self._power_lock = threading.Lock()
-        self.network = Network(SUBNETS)
+        self.network = Network(SUBNETS, names)
         self._cleanup.callback(self.network.close)
         self.directory = self.network.directory
         self.image_directory = "."
@@ -93,16 +94,16 @@ class Hosts:
     def __getitem__(self, name: str) -> SystemdHost:
         return self._hosts[name]
 
-    def create(self, boot_script: str = "") -> None:
-        """Format the disks and boot the hosts. `boot_script` runs on each host at each boot."""
-        addresses = {name: self.network.address(name) for name in NAMES}
+    def create(self, boot_script: str = "", early_script: str = "") -> None:
+        """Format the disks and boot the hosts. Both scripts run at each boot, the early one before any node starts."""
+        addresses = {name: self.network.address(name) for name in self.network.hosts}
         covey = Path(sys.executable).with_name("covey")
         for name, namespaces in self.network.hosts.items():
             directory = self.directory / name
             database = self.directory / "shared" if self._shared_data else directory
-            script = BOOT_SCRIPT.format(host=directory, database=database, covey=covey) + boot_script
+            script = BOOT_SCRIPT.format(host=directory, database=database, covey=covey, early_script=early_script)
             options = [f"--target={namespaces.pid}", "--net", "--mount"]
-            self._hosts[name] = SystemdHost(directory, options, addresses, UNITS, script)
+            self._hosts[name] = SystemdHost(directory, options, addresses, UNITS, script + boot_script)
             self._cleanup.callback(self._hosts[name].power_off)
             # Only the host's own mount namespace has this mount, so the loop device is released together with it.
             for disk in self._disks:
