@@ -27,7 +27,7 @@ FAST_SUITE := --suite=fast -p no:hypothesispytest
 REVISION ?= 1
 PYTHONS ?= 3.14 3.15
 TARGETS ?= $(sort $(basename $(notdir $(wildcard tests/fuzz/targets/*.py))))
-PARTS ?= extended demo minimum etcd queue libraries celery celery-parity fuzz upgrade deb ha pythons scale network year explore
+PARTS ?= extended demo minimum etcd queue libraries celery celery-parity fuzz upgrade deb packages ha pythons scale network year explore
 
 help:
 	@echo "To try and build covey:"

@@ -104,6 +104,11 @@ suite_deb() {
     COVEY_DEB_REVISION=$REVISION pytest -vx --tb=short tests/netns/test_debian_package.py
 }
 
+## Shipped packages on systemd hosts without an index, through SSH and through kills (as `ha`, and openssh-server; OPTIONS=; half an hour)
+suite_packages() {
+    COVEY_HA_LOGS=$VENV/packages-logs pytest -v --tb=short tests/netns/test_shipped_*.py "${options[@]}"
+}
+
 # Each worker runs a cluster of its own, which needs a core. Without a selection, all rounds and all cases run.
 # SERIES and FAULTS select rounds by name, as in SERIES="replicated witness replicated+fence" FAULTS=lose_power, or SERIES=all.
 # CASES selects cases as pytest's -k does, as in CASES="adoption or rewound", or CASES=all.
