@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
+from functools import partial, update_wrapper
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -206,7 +206,8 @@ async def load_service(
         executor.single_threaded = is_single_threaded(bound.controller)
         if bound.controller.reuses_threads:
             executor.threads.linger_seconds = LINGER_SECONDS
-        create = partial(instantiate, is_shipped=bool(candidate and candidate.directory))
+        is_shipped = bool(candidate and candidate.directory)
+        create = update_wrapper(partial(instantiate, is_shipped=is_shipped), instantiate)  # Errors show its name.
         controller = await executor.call(
             create, name, bound.controller, local, dependencies, service.acting, deadline=LOAD_TIMEOUT_SECONDS
         )
