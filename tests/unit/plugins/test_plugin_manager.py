@@ -36,7 +36,7 @@ def of(manager: PluginManager, name: str, package: str = "") -> PluginStatus:
 
 def others(results: list[tuple[str, Any]]) -> list[str]:
     """Return the names of the fake plugins that gave a result, excluding built-in ones."""
-    shipped = {"dcm", "registry", "liveness", "groups", "resources", "failover", "backups", "covey-queue"}
+    shipped = {"dcm", "registry", "liveness", "groups", "resources", "failover", "backups", "covey-apps", "covey-queue"}
     return [name for name, _ in results if name not in shipped]
 
 
@@ -172,6 +172,7 @@ def test_builtin_plugins_run_first_despite_tryfirst(install: Install) -> None:
         "resources",
         "failover",
         "backups",
+        "covey-apps",
         "covey-queue",
     }
     assert names[8:] == ["early", "middle", "late"]
@@ -253,6 +254,7 @@ def test_safe_mode_loads_only_builtin_plugins(install: Install) -> None:
         "resources",
         "failover",
         "backups",
+        "covey-apps",
         "covey-queue",
     }
     assert of(manager, "good").reason.startswith("safe mode")
@@ -371,6 +373,8 @@ def test_expected_builtin_plugins_are_installed(install: Install) -> None:
         "host",
         "network",
         "ocf",
+        "app",
+        "plugin",
         "postgresql",
         "process",
         "service",
