@@ -164,7 +164,7 @@ def test_builtin_plugins_run_first_despite_tryfirst(install: Install) -> None:
     manager = PluginManager()
     manager.load(COMPONENTS)
     names = [name for name, _ in manager.call("covey_component")]
-    assert set(names[:8]) == {
+    assert set(names[:9]) == {
         "dcm",
         "registry",
         "liveness",
@@ -175,7 +175,7 @@ def test_builtin_plugins_run_first_despite_tryfirst(install: Install) -> None:
         "covey-apps",
         "covey-queue",
     }
-    assert names[8:] == ["early", "middle", "late"]
+    assert names[9:] == ["early", "middle", "late"]
 
 
 def test_async_hook_is_a_wrong_type_and_leaves_no_warning(install: Install) -> None:
