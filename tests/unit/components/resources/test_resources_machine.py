@@ -239,6 +239,16 @@ def test_the_file_controller_takes_its_class_back_from_a_plugin_that_has_dropped
     assert rig.states()["file"] == ("running", "")
 
 
+def test_a_plugin_keeps_its_class_app_and_the_other_built_in_controllers_keep_theirs(rig: Any) -> None:
+    rig.feed(messages.BuiltinClassesLoaded({"App": (1, "aaaa", "app"), "File": (1, "bbbb", "file")}))
+    rig.boot("disks", "app", "file")
+    rig.describe("disks", rig.disk_class(name="App"))
+    rig.describe("app", rig.disk_class(name="App"))
+    rig.describe("file", rig.disk_class(name="File"))
+    assert rig.states()["app"] == ("running", "the class App belongs to the controller 'disks'")
+    assert (rig.machine.catalog.owner("App"), rig.machine.catalog.owner("File")) == ("disks", "file")
+
+
 def other_class(rig: Any, name: str, *depends: str) -> Any:
     return rig.disk_class(name=name, controller="x", depends=depends)
 
