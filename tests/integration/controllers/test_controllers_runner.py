@@ -192,7 +192,7 @@ def context(bus: Client, **controllers: Any) -> ComponentContext:
 def test_builtin_controllers_share_a_process_and_can_be_disabled() -> None:
     async def work(bus: Client, client: Client) -> None:
         plugins = PluginManager(safe=True)
-        fixed = ["adapter", "file", "filesystem", "host", "network", "plugin", "process", "service"]
+        fixed = ["adapter", "app", "file", "filesystem", "host", "network", "plugin", "process", "service"]
         assert list_builtin_controllers(plugins, {}) == fixed, "exec and ocf have nothing to do"
         assert list_builtin_controllers(
             plugins, {"exec": {"options": {"files": ["x"]}}, "host": {"enabled": False}, "ocf": None}
