@@ -166,7 +166,7 @@ STEPS = {
     "switched-first": ("n1", lambda site, build: is_held_in_discovery(site, "n1", build)),
     "switched-later": ("n2", lambda site, build: is_held_in_discovery(site, "n2", build)),
 }
-"""The host of each step, and how to tell that it has begun. n1 plans and goes first, so only the others unpack later."""
+"""The host of each step, and how to tell that it has begun. n1 has already unpacked a version for the plan."""
 
 STEPS_BEFORE_THE_COMMIT = ("sent", "planned", "stored")
 VICTIMS = ("command", "daemon", "host")

@@ -1,4 +1,4 @@
-"""Two plugins that need different versions of urllib3, and what the hosts of an `IsolatedCluster` really run of them."""
+"""Two plugins that need different versions of urllib3, and which code of them each host really runs."""
 
 import json
 import os
