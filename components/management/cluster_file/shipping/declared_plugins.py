@@ -65,7 +65,8 @@ async def read_plugins(bus: Client, file: ClusterFile, labels: LabelsByNode, *, 
     """Return the declared plugins. The planner of `resources` reports the entries that are invalid in other ways."""
     stored = await read_stored(bus, PREFIX)
     before = _of_plugin_class(stored.values)
-    listed, written = None, {}
+    listed = None
+    written: dict[str, Any] = {}
     # Searching the text first saves parsing a large section twice. YAML can also spell the name with escapes.
     if has_section and (before or PLUGIN_CLASS in file.text or "\\" in file.text):
         parsed, written = await asyncio.to_thread(parse_section, file)
