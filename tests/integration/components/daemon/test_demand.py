@@ -29,11 +29,11 @@ def test_one_watch_serves_all_dormant_components_and_wakes_only_the_needed_one(
     monkeypatch.setattr(demand, "RegistryWatch", record_watch)
     first, second = cluster(2)
     second.run(wait_until(lambda: watched))
-    assert watched == [("/backups/", "/failover/", "/queues/")]
+    assert watched == [("/backups/", "/covey-apps/", "/failover/", "/queues/")]
 
     first.run(first.bus.queue("mail").put())
     second.run(wait_until(lambda: len(watched) > 1))
-    assert watched[1:] == [("/backups/", "/failover/")]
+    assert watched[1:] == [("/backups/", "/covey-apps/", "/failover/")]
     second.call("dcm", "components_settled", wait=30)
     states = {row["name"]: row["state"] for row in second.call("dcm", "plugins")}
     assert states[SERVICE] == "running"

@@ -21,7 +21,7 @@ CHAT = {"responses": ["chat"]}
 
 @pytest.fixture
 def node(cluster: Callable[..., HostedCluster]) -> HostedNode:
-    return cluster(controllers={"host": {}})[1]
+    return cluster(controllers={"app": {}, "host": {}})[1]
 
 
 @pytest.fixture(params=["condition define", "cluster apply"])
