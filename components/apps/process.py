@@ -105,7 +105,7 @@ class CopyProcess:
             with keepers_end, os.fdopen(write_end, "wb", buffering=0) as output:
                 keeper = await asyncio.create_subprocess_exec(
                     *(sys.executable, "-P", "-m", f"{__package__}.keeper"),
-                    stdin=keepers_end,
+                    stdin=keepers_end.fileno(),
                     stdout=output,
                     stderr=output,
                     start_new_session=True,
