@@ -274,3 +274,10 @@ def test_slow_line_benchmark_counts_the_data_on_the_line(run: Bench) -> None:
     assert all(figures["line_bytes"] > 2_000_000 for (figures,) in parts["values"].values())
     assert all(figures["line_bytes"] > 4_500_000 for (figures,) in parts["snapshot"].values())
     assert all(parts["events"][system][0]["megabits"] > 0 for system in ("covey", "tcp"))
+
+
+@pytest.mark.cluster
+def test_packages_benchmark_ships_a_plugin_and_an_edit(run: Bench, forked: None) -> None:
+    (report,) = run("packages.py", "--megabytes", "1", "--rounds", "1", "--json")["plugins"]
+    assert report["first"]["slowest_lock_seconds"] > 0
+    assert report["edit"]["median"] > 0
