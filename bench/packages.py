@@ -64,7 +64,7 @@ class Plugin:
         )
         seconds = time.monotonic() - started_at
         if result.returncode:
-            raise RuntimeError(f"the apply has failed: {result.stdout}{result.stderr}")
+            raise RuntimeError(f"the apply has failed: {result.stdout}{result.stderr}{cluster[1].last_words()}")
         for node in cluster:
             if (running := read_code(node, "Bench")) != code:
                 raise RuntimeError(f"{node.name} runs {running!r} instead of {code!r}")
