@@ -199,6 +199,12 @@ def test_one_apply_brings_a_plugin_with_its_options_and_resources_and_imports_it
     assert site.imports.read_text().splitlines().count("1.0") == 1
 
 
+def test_the_options_of_a_plugin_are_no_drift_on_a_node_that_it_is_not_declared_for(site: Site) -> None:
+    status = site.node.call("dcm", "settings_status")
+    assert "s3" in status["controllers"]
+    assert status["not_installed"] == []
+
+
 def test_a_declaration_without_nodes_concerns_the_nodes_that_get_the_plugin(site: Site) -> None:
     planned = site.plan({"dns": plugin(site.stage("dns", "Zone"), "dns"), "zone": resource("Zone")})
     assert [row["nodes"] for row in planned["node_changes"] if row["name"] == "zone"] == [["n2"]]

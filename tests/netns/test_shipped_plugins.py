@@ -18,7 +18,7 @@ from support.waiting import block_until
 pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(unavailable()), reason=unavailable())]
 
 APPLY = "cluster apply cluster.yaml --yes"
-BALLAST_BYTES = 16 * 1024 * 1024
+BALLAST_BYTES = 8 * 1024 * 1024
 
 WIPE = """\
 systemctl stop covey
@@ -33,7 +33,9 @@ def site() -> Iterator[ShippedSite]:
         site = ShippedSite(cluster)
         site.write("bucket", "first")
         site.write("proxy", "first")
-        print(site.workstation.covey(APPLY))
+        output = site.workstation.covey(APPLY)
+        assert "warning" not in output, output
+        site.workstation.install_uv()  # It builds the later versions, and is much faster.
         yield site
 
 

@@ -27,6 +27,8 @@ from covey.components.dcm.plugins.inspector import call_in_new_process, call_on_
 from covey.components.dcm.plugins.status import CONTROLLERS, PluginList
 from covey.components.interfaces.cluster_file import SettingsStatus
 from covey.components.interfaces.failover import Dependent
+from covey.components.management.declared.model.declaration import PREFIX, Declaration
+from covey.components.management.declared.model.packages import list_controllers
 from covey.components.sections.plan import ClusterFile
 from covey.components.sections.service import read_stored
 from covey.config.overrides import merge_settings
@@ -115,14 +117,14 @@ class ControllerSettingsHandlers:
                 await retry.wait()
 
     @verb(Role.OPERATOR, read_only=True, routine="checks")
-    def settings_status(self) -> SettingsStatus:
+    async def settings_status(self) -> SettingsStatus:
         """Return the cluster's section `controllers` as this node runs it, and how the node departs from it."""
         entries = self._settings.cluster_controllers
         return SettingsStatus(
             controllers=entries,
             pending="" if self._is_current() else self._switch_error or "the node is switching to them",
             overrides=[".".join(keys) for keys in overrides(self._settings.config, entries)],
-            not_installed=sorted(entries.keys() - set(self._plugins.controller_names())),
+            not_installed=sorted(await self._find_not_installed()),
         )
 
     @verb(Role.COMPONENT)
@@ -146,7 +148,7 @@ class ControllerSettingsHandlers:
                     if self._switch_error and not self._is_current():
                         return [f"the controller settings will be applied later: {self._switch_error}"]
                     await self._daemon.wait_for_change()
-                not_installed = self._settings.cluster_controllers.keys() - set(self._plugins.controller_names())
+                not_installed = await self._find_not_installed()
                 missing = [f"the controller {name} is not installed" for name in names if name in not_installed]
                 return [*missing, *await self._reload.controller_warnings(names), *self._restart_warnings]
         return ["the controllers do not run with the new settings yet; see `covey cluster drift`"]
@@ -211,6 +213,18 @@ class ControllerSettingsHandlers:
             unreadable, unmet = await try_reads(local_node.bus, self._settings, request, classes)
             return msgspec.structs.replace(result, unreadable=unreadable, unmet=unmet)
         return result
+
+    async def _find_not_installed(self) -> set[str]:
+        """Return the controllers that have settings in the cluster, and that an admin has yet to install here.
+
+        A declared plugin is none of them: its rollout brings it, or its declaration is only for other nodes.
+        """
+        missing = self._settings.cluster_controllers.keys() - set(self._plugins.controller_names())
+        if not missing:
+            return missing
+        stored = await read_stored(self._local_node.bus, PREFIX)
+        declarations = msgspec.convert(stored.values, dict[str, Declaration])
+        return missing.difference(*map(list_controllers, declarations.values()))
 
     async def _find_dependent_services(self) -> list[str]:
         """Return a warning for each failover service that runs here with settings that are about to change."""

@@ -83,6 +83,13 @@ class Workstation:
             "PIP_FIND_LINKS": str(self.wheels),
         }
 
+    def install_uv(self) -> None:
+        """Let uv build from now on, instead of pip."""
+        (self.home / "bin").mkdir()
+        (self.home / "bin/uv").symlink_to(Path(sys.executable).with_name("uv"))
+        self.environment["PATH"] += f":{self.home}/bin"
+        self.environment |= {"UV_OFFLINE": "1", "UV_FIND_LINKS": str(self.wheels)}
+
     def connect(self, name: str = "n1") -> None:
         """Forward a node's socket as the manual does, in place of the former one."""
         self.disconnect()
