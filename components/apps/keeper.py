@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TypedDict
 
 from covey.components.system.prctl import adopt_orphans, set_process_name
-from covey.components.system.priority import drop_priority
+from covey.config.priority import drop_priority
 from covey.controllers.commands.descendants import kill_descendants
 
 UMASK = 0o027

@@ -14,8 +14,8 @@ from covey.bus.server.broker_service import run_broker
 from covey.components.dcm.node.spawner import Exit
 from covey.components.dcm.storage.layout import Layout
 from covey.components.system.hangup import sighup_reloads
-from covey.components.system.priority import drop_priority
 from covey.components.system.thread_reserve import PoolWithReserve
+from covey.config.priority import drop_priority
 from covey.controllers.commands.orphans import kill_descendants_at_exit
 from covey.errors import CoveyError
 from covey.plugins import log_handlers

@@ -32,7 +32,7 @@ from covey.components.dcm.storage.layout import Layout
 from covey.components.groups.messages import GroupsMessage
 from covey.components.liveness.messages import LivenessMessage
 from covey.components.system.hangup import sighup_reloads
-from covey.components.system.priority import drop_priority
+from covey.config.priority import drop_priority
 from covey.controllers.commands.pidfd import pidfd_open
 from covey.controllers.runtime.runner import preload
 from covey.controllers.schema.classes import ClassDescription

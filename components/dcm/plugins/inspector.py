@@ -18,7 +18,7 @@ from covey.bus.threads import run_on_daemon_thread, thread_policy
 from covey.components.dcm.settings import INSPECT_TIMEOUT_SECONDS
 from covey.components.interfaces.cluster_file import Contributions
 from covey.components.system.prctl import die_with_parent
-from covey.components.system.priority import drop_priority
+from covey.config.priority import drop_priority
 from covey.errors import PluginError
 from covey.plugins.discovery import use_shipped
 from covey.plugins.manager import PluginManager

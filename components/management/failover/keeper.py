@@ -16,7 +16,7 @@ from contextlib import suppress
 
 import covey
 from covey.components.system.prctl import adopt_orphans, set_process_name
-from covey.components.system.priority import drop_priority
+from covey.config.priority import drop_priority
 
 from .model.worker_messages import FORK_OPTION, KEEPER_NAME, SHARED_WORKER
 from .worker import server

@@ -4,7 +4,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
-from covey.components.system import priority
+from covey.config import priority
 
 
 @pytest.mark.parametrize(("before", "after"), [(-10, 0), (0, 0), (5, 5)])
