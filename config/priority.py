@@ -8,18 +8,19 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
+PROCESSES = Path("/proc")
 
 
-def drop_priority() -> None:
-    """Reset a negative nice value and OOM score adjustment to 0, as far as the kernel allows.
+def drop_priority(pid: int = 0) -> None:
+    """Reset a negative nice value and OOM score adjustment of a child, or else of the caller, as far as allowed.
 
     Positive values stay, since they are a restriction that was put on the whole node. Each thread has its own nice
     value, so call this function before starting threads.
     """
     with suppress(OSError):
-        if os.getpriority(os.PRIO_PROCESS, 0) < 0:
-            os.setpriority(os.PRIO_PROCESS, 0, 0)
+        if os.getpriority(os.PRIO_PROCESS, pid) < 0:
+            os.setpriority(os.PRIO_PROCESS, pid, 0)
+    score_file = PROCESSES / str(pid or "self") / "oom_score_adj"
     with suppress(OSError):
-        if int(OOM_SCORE_FILE.read_text()) < 0:
-            OOM_SCORE_FILE.write_text("0")
+        if int(score_file.read_text()) < 0:
+            score_file.write_text("0")

@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 from zipfile import BadZipFile, ZipFile
 
 from covey.config.atomic_files import sync_directory
+from covey.config.priority import drop_priority
 from covey.controllers.schema.content import REFERENCE_PREFIX, content_reference
 from covey.errors import Failed
 
@@ -200,11 +201,13 @@ def _install(wheels: list[Path], target: Path, scratch: Path) -> None:
     command = [sys.executable, "-P", "-m", "pip", "--isolated", "install", *arguments]
     # The host's settings are for other installations, and its temporary directory may be small.
     environment = os.environ | {"PIP_CONFIG_FILE": os.devnull, "TMPDIR": str(scratch)}
-    result = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment, check=False
-    )
-    if result.returncode:
-        raise Failed(f"cannot unpack the package: {result.stderr.strip()}")
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=environment
+    ) as pip:
+        drop_priority(pip.pid)  # A plan unpacks in the DCM, whose priority is meant for heartbeats.
+        _, errors = pip.communicate()
+    if pip.returncode:
+        raise Failed(f"cannot unpack the package: {errors.strip()}")
 
 
 def _finish_files(target: Path) -> None:

@@ -129,6 +129,23 @@ def test_a_restore_onto_wiped_hosts_brings_the_plugins_back(site: ShippedSite) -
     site.cluster.wait_until_ready()
 
 
+def test_the_unpacking_for_a_plan_does_not_keep_the_priority_of_the_daemon(site: ShippedSite) -> None:
+    site.write("proxy", "planned", BALLAST_BYTES)
+    is_unpacking = has_scratch(site, "n1", "pip-*")
+    command = site.workstation.start("cluster apply cluster.yaml --plan")
+    wait_for_step(command, is_unpacking)
+    nice_values = site.cluster.hosts["n1"].run("ps -o nice= -p $(pgrep -f '[-]m pip') $(pgrep -x covey:dcm) | sort -n")
+    output, _ = command.communicate()
+    assert command.returncode == 0, output
+    assert nice_values.split() == ["-10", "0"]
+
+
+def wait_for_step(command: subprocess.Popen[str], has_begun: Callable[[], bool]) -> None:
+    while not has_begun():
+        assert command.poll() is None, f"the apply has ended before the step:\n{command.communicate()[0]}"
+        time.sleep(0.002)  # `block_until` slows down, and would miss a short step.
+
+
 def has_received_ballast(site: ShippedSite, host: str) -> Callable[[], bool]:
     """Return a test of whether a host has received a quarter of the ballast from now on."""
 
@@ -178,9 +195,7 @@ def interrupt_apply(site: ShippedSite, victim: str, host: str, has_begun: Callab
     """Apply the file, kill something once a step has begun, and wait until the cluster is whole again."""
     daemon = site.cluster.find_daemon(host)
     command = site.workstation.start(APPLY)
-    while not has_begun():
-        assert command.poll() is None, f"the apply has ended before the step:\n{command.communicate()[0]}"
-        time.sleep(0.002)  # `block_until` slows down, and would miss a short step.
+    wait_for_step(command, has_begun)
     if victim == "command":
         os.killpg(command.pid, signal.SIGKILL)
     elif victim == "daemon":

@@ -1,6 +1,7 @@
 """Only a raised priority is dropped, and a kernel that refuses is no error."""
 
 import os
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -12,16 +13,19 @@ def test_only_negative_values_are_reset(before: int, after: int, tmp_path, monke
     nice_values = [before]
     monkeypatch.setattr(os, "getpriority", lambda *_: before)
     monkeypatch.setattr(os, "setpriority", lambda _kind, _pid, value: nice_values.append(value))
-    monkeypatch.setattr(priority, "OOM_SCORE_FILE", tmp_path / "score")
-    priority.OOM_SCORE_FILE.write_text(f"{before}\n")
+    monkeypatch.setattr(priority, "PROCESSES", tmp_path)
+    score_file = tmp_path / "self/oom_score_adj"
+    score_file.parent.mkdir()
+    score_file.write_text(f"{before}\n")
     priority.drop_priority()
-    assert nice_values[-1] == int(priority.OOM_SCORE_FILE.read_text()) == after
+    assert nice_values[-1] == int(score_file.read_text()) == after
 
 
 def test_each_refusal_is_ignored(monkeypatch) -> None:
-    score_file = Mock(read_text=lambda: "-900\n", write_text=Mock(side_effect=PermissionError))
+    write_text = Mock(side_effect=PermissionError)
     monkeypatch.setattr(os, "getpriority", lambda *_: -10)
     monkeypatch.setattr(os, "setpriority", Mock(side_effect=PermissionError))
-    monkeypatch.setattr(priority, "OOM_SCORE_FILE", score_file)
+    monkeypatch.setattr(Path, "read_text", lambda _: "-900\n")
+    monkeypatch.setattr(Path, "write_text", write_text)
     priority.drop_priority()
-    score_file.write_text.assert_called_once_with("0")
+    write_text.assert_called_once_with("0")
