@@ -91,9 +91,9 @@ def has_misspelt_program(exec_controller: Document | None) -> bool:
 
 
 def fix_mistakes(file: Document) -> None:
-    """Correct what keeps a service from running, or a rollout from completing."""
+    """Correct what keeps a service from running, or a rollout from completing. `Packages` replaces broken code."""
     for each in wanted_by(file):
-        if each.is_broken:
+        if each.is_broken and not each.is_package:
             each.declaration["values"].update({"Content": "repaired\n"} if each.is_file else {"Groups": []})
     for words in _programs(file.get("controllers", {}).get("exec")).values():
         words[0] = "sh"

@@ -1,7 +1,10 @@
 """A simulated host. Its state is a directory, so that controllers in any process and the checks see the same facts."""
 
+import fcntl
 import json
+import os
 import shutil
+import signal
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -63,7 +66,7 @@ class Host:
         self.directory = state.with_suffix(".host")
 
     def create(self) -> None:
-        for name in ("units", "settings", "files", "loaded", "rows", "copies"):
+        for name in ("units", "settings", "files", "loaded", "rows", "copies", "processes"):
             (self.directory / name).mkdir(parents=True)
 
     def has(self, flag: str) -> bool:
@@ -101,6 +104,27 @@ class Host:
         for unit in (*UNITS, *JOBS):
             self.end_unit(unit, "lost")
         self.set_flag("power", False)
+
+    def register_process(self, name: str, version: int) -> None:
+        """Show that this process runs a version of a package, by a lock that only its end releases."""
+        descriptor = os.open(self.directory / "processes" / f"{name}.{version}.{os.getpid()}", os.O_CREAT | os.O_RDWR)
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+
+    def has_started(self, name: str, version: int) -> bool:
+        return any((self.directory / "processes").glob(f"{name}.{version}.*"))
+
+    def running_versions(self, name: str) -> list[int]:
+        """Return the version of each process of a package."""
+        return sorted(version for version, _ in self._list_processes(name))
+
+    def kill_processes(self, name: str) -> None:
+        for _, pid in self._list_processes(name):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _list_processes(self, name: str) -> list[tuple[int, int]]:
+        parts = [path.name.split(".") for path in (self.directory / "processes").glob(f"{name}.*") if _is_locked(path)]
+        return [(int(version), int(pid)) for _, version, pid in parts]
 
     def setting_names(self) -> list[str]:
         return sorted(path.stem for path in (self.directory / "settings").glob("*.json"))
@@ -162,6 +186,15 @@ class Host:
     def has_broken(self, name: str) -> bool:
         """Whether a setting is broken, as it is stored or as the server has loaded it."""
         return BROKEN in f"{self.read(name)} {_read(self.directory / 'loaded' / self._path(name).name)}"
+
+
+def _is_locked(path: Path) -> bool:
+    with path.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def _read(path: Path) -> str | None:

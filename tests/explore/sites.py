@@ -95,6 +95,7 @@ class Site(ABC):
         self.python_path = [str(self.folder / "site"), str(Path(__file__).parents[1])]
         for name, node in self.nodes.items():
             node.environment["PYTHONPATH"] = os.pathsep.join(self.python_path)
+            node.environment |= {"PIP_NO_INDEX": "1", "UV_OFFLINE": "1"}
             node.file.write_text(json.dumps(self._node_file(name)))
 
     def _node_file(self, name: str) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .host import BROKEN, Host
+from .packages import PACKAGE_CLASSES, find_version
 from .sites import NODES, Site
 
 BROKEN_CONTENT = f"this is {BROKEN}\n"
@@ -39,16 +40,25 @@ class Wanted(NamedTuple):
         return self.declaration["class"] == "File"
 
     @property
+    def is_package(self) -> bool:
+        return self.declaration["class"] in PACKAGE_CLASSES
+
+    @property
     def key(self) -> str:
         return str(self.values["Path" if self.is_file else "Name"])
 
     @property
     def is_broken(self) -> bool:
-        """Whether its check or its validation fails."""
+        """Whether its check or its validation fails, or its code."""
+        if self.is_package:
+            return bool(find_version(self.values["Package"]).flaw)
         return BROKEN in self.values.get("Groups", ()) or self.values.get("Content") == _reference(BROKEN_CONTENT)
 
     def difference(self, host: Host) -> str:
         """Describe how the host differs, or return "". A template is taken to see all nodes online."""
+        if self.is_package:
+            number, running = find_version(self.values["Package"]).number, host.running_versions(self.key)
+            return "" if number in running else f"{self.node} runs the versions {running} of {self.name}, not {number}"
         text = host.read(self.key)
         if text is None:
             matches = False

@@ -37,6 +37,7 @@ from .nodes import Nodes
 from .one_use_names import OneUseNames
 from .outcomes import Outcomes
 from .owners import Owners
+from .packages import Packages
 from .plans import Plans
 from .private_data import PrivateData
 from .procedures import Procedures
@@ -77,6 +78,7 @@ AREAS = (
     Replicas,
     Labels,
     Declared,
+    Packages,
     Rollouts,
     Plans,
     Removals,

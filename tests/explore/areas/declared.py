@@ -27,6 +27,8 @@ RETRY_SECONDS = 95.0
 FILE_PATIENCE_SECONDS = 700.0
 """The `File` controller watches in real time, which the virtual clock outruns."""
 
+_SUFFIXES = {"File": "/file", "Plugin": "/package", "App": "/package"}
+
 
 class HostChange(NamedTuple):
     """A `define`, `set`, `undefine` or `reload` by the simulated controller. `-broken` is added for such a value."""
@@ -177,13 +179,13 @@ class Declared(Area):
             if not all_modes and each.declaration.get("drift") == "report":
                 continue
             if difference := each.difference(host):
-                yield "/file" if each.is_file else "", difference
+                yield _SUFFIXES.get(each.declaration["class"], ""), difference
             elif host.has(f"not-loaded.{each.key}"):
                 yield "/failed-change", f"the last change of {each.name} on {each.node} has failed"
 
     def _setting_differences(self) -> set[tuple[str, str]]:
-        """Leave out the files, whose edits `drift` reports only after a moment."""
-        return {each for each in self.differences(all_modes=True) if each[0] != "/file"}
+        """Leave out the files, whose edits `drift` reports only after a moment, and the processes, which restart."""
+        return {each for each in self.differences(all_modes=True) if each[0] not in _SUFFIXES.values()}
 
     async def check(self) -> None:
         world = self.world

@@ -12,6 +12,7 @@ from covey.components.client.cluster_readiness import find_obstacles
 from covey.components.interfaces.dcm import call_dcm
 
 from explore.directory import UNREACHABLE
+from explore.shipped import PLANTED
 from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, Unsettled, World
@@ -63,7 +64,7 @@ class Nodes(Area):
         for path in self.world.site.logs():
             with suppress(FileNotFoundError):
                 for _indentation, error in _TRACEBACK.findall(path.read_text(errors="replace")):
-                    if not error.endswith(UNREACHABLE):
+                    if not error.endswith((UNREACHABLE, PLANTED)):
                         self.world.report(f"crash/{error.partition(':')[0]}", f"{path.name}: {error}")
 
     async def wind_down(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from explore.packages import PACKAGE_CLASSES
 from explore.wanted import wanted_by
 from explore.world import Area
 
@@ -167,4 +168,5 @@ class Plans(Area):
 
 def _planned(plan: Mapping[str, Any]) -> set[Resource]:
     rows = [row for row in plan.get("node_changes", ()) if row["action"] in ("define", "set", "undefine")]
+    rows = [row for row in rows if row["class"] not in PACKAGE_CLASSES]  # `Packages` judges the processes.
     return {(node, row["key"]) for row in rows for node in row["nodes"]}
