@@ -138,6 +138,10 @@ def test_each_kind_of_change_gives_a_new_copy(nodes, tmp_path):
     succeed(node.covey("cluster", "apply", str(tmp_path / "cluster.yaml"), "--prune", "--undefine", "--yes", "--wait"))
     assert not is_running(pid)
     assert not read_app(node)
+    before_removal = node.call("dcm", "cluster_history")[-1]["version"] - 1
+    plan = node.covey("cluster", "rollback", str(before_removal), "--plan")
+    assert "App shop" in plan.out
+    assert "data is lost" not in plan.out + plan.err
 
 
 @pytest.mark.extended

@@ -49,7 +49,7 @@ class Fates:
             row = replace(row, ability=ability_of(row.cls, can_restore=can_restore))
         circumstances = Circumstances(
             is_file=self.is_file(row.cls),
-            is_package=any(map(is_package_class, self.classes.get(row.cls, ()))),
+            is_package=self.is_package(row.cls),
             is_rollback=self.file.is_rollback,
             last_undeclared=self.last_undeclared.get(row.name),
             slip=self.slips.get(row.name, ""),
@@ -95,6 +95,10 @@ class Fates:
         """Return whether a class is covey's own `File`."""
         descriptions = self.classes.get(cls, ())
         return bool(descriptions) and all(map(is_built_in_file, descriptions))
+
+    def is_package(self, cls: str) -> bool:
+        """Return whether a class is covey's own `Plugin` or `App`."""
+        return any(map(is_package_class, self.classes.get(cls, ())))
 
 
 def explain_row(row: NodeChange) -> NodeChange:

@@ -283,11 +283,12 @@ class NodePreview:
             yield f"{resource} cannot be restored: {fate.describe()}; {_describe_original(row)}"
         if row.name not in self._apply.changed:
             return
+        # covey deletes a file only if its declaration has the content, and a package consists of its wheels.
+        is_fully_declared = self._fates.is_file(row.cls) or self._fates.is_package(row.cls)
         if fate.outcome == "create_over_copy":
             advice = "until then, declaring the earlier values may restore the copy; afterwards, restore it by hand"
             yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
-        # A file loses nothing, because covey deletes a file only if its declaration has the content.
-        elif fate.outcome == "create" and self._file.is_rollback and not self._fates.is_file(row.cls):
+        elif fate.outcome == "create" and self._file.is_rollback and not is_fully_declared:
             yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
         elif fate.outcome == "change" and self._file.is_rollback and row.has_copy:
             yield f"{resource} keeps its present data: the copy from its deletion is not restored"
