@@ -26,7 +26,7 @@ where = ["src"]
 $package_data
 
 # covey is not on a package index. uv looks for it only in a directory without wheels, and so uses the installed one.
-# To write a lock: echo covey | uv pip compile pyproject.toml --excludes - -o pylock.toml
+# To write a lock: echo covey | uv pip compile pyproject.toml --excludes - --universal -o pylock.toml
 [tool.uv]
 sources.covey = { index = "installed" }
 index = [{ name = "installed", url = "src", format = "flat", explicit = true }]
