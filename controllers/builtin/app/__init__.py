@@ -27,8 +27,8 @@ from .spec import AppSpec, parse_spec
 if TYPE_CHECKING:  # Failover's workers run controllers without a bus, and need not load ZeroMQ.
     from covey.bus.rpc.client import Client
 
-WAKE_SECONDS = 30.0
-"""How long a change waits for the supervisor's process."""
+WAKE_SECONDS = 60.0
+"""How long a change waits for the supervisor's process. Half of it is for loading the component."""
 
 STATUS_TIMEOUT_SECONDS = 3.0
 
