@@ -189,6 +189,6 @@ def schema() -> int:
     from covey.cli.core.output import to_json
     from covey.config.json_schema import node_schema
 
-    host_checks = ("check_key", "check_middleware", "cluster_controllers")
+    host_checks = ("check_key", "check_middleware", "cluster_controllers", "shipped_plugins")
     installed = {name: value for name, value in installed_plugins().items() if name not in host_checks}
     return print_local_result(node_schema(**installed), lambda data: [to_json(data, indent=2)])
