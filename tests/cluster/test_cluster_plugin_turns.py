@@ -152,6 +152,10 @@ def test_resources_follow_their_plugin_forth_and_back_and_are_removed_before_it(
     assert (lab.versions, lab.resources) == ([], [])
     lab.wait_for_no_drift()
 
+    warnings = lab.run("cluster", "rollback", str(good), "--plan").err
+    assert "is declared again: if it was deleted without a copy" in warnings
+    assert "Plugin s3 is created anew" not in warnings
+
 
 def test_a_version_can_change_the_scope_of_a_class(lab):
     assert lab.apply(lab.declare("1", 1, scope="cluster")).code == 0

@@ -162,7 +162,8 @@ class LocalReporter:
         ]
         for name in status.not_installed:
             message = f"the cluster has settings for the controller {name}, which is not installed"
-            differences.append(Difference("controllers", message, "install it, and run `covey reload`", name))
+            hint = "install it and run `covey reload`, or remove the settings with `covey cluster apply --prune`"
+            differences.append(Difference("controllers", message, hint, name))
         for plugin in await self._dcm.plugins() if status.controllers else ():
             name = plugin.name
             if plugin.group == CONTROLLERS and name in status.controllers and plugin.state == "failed":

@@ -290,6 +290,8 @@ class NodePreview:
             yield f"{resource} is created anew, although covey has a copy from its deletion; {advice}"
         elif fate.outcome == "create" and self._file.is_rollback and not is_fully_declared:
             yield f"{resource} is created anew: covey has no copy, so its earlier data is lost"
+        elif Cause.AWAITS_CODE in fate.causes and self._file.is_rollback and row.name not in self._apply.before:
+            yield f"resources/{row.name} is declared again: if it was deleted without a copy, its earlier data is lost"
         elif fate.outcome == "change" and self._file.is_rollback and row.has_copy:
             yield f"{resource} keeps its present data: the copy from its deletion is not restored"
 
