@@ -137,6 +137,7 @@ class Survey:
 def find_roles(site: Site) -> dict[str, str]:
     roles = {}
     for node in (site.cluster[ENTRY], site.cluster[OTHER]):
+        node.call("dcm", "component_wake", name="covey-apps", wait=30)
         services = {service for client in node.call("bus", "status")["parties"] for service in client["services"]}
         components = {each.name for each in entry_points(group="covey.components") if each.value.startswith("covey.")}
         assert services >= {"bus", "controller.exec", *components}, "a component must run for its methods to be found"

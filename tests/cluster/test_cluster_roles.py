@@ -165,7 +165,7 @@ def running_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
         lab.applied = lab.apply(controllers={"exec": {"options": {"classes": CLASSES}}}, applications={"shop": grant})
         block_until(lambda: has_spools(cluster))
         cluster.wait_ready(allow_failed=True)
-        for name in ("failover", "backups", "covey-queue"):
+        for name in ("failover", "backups", "covey-queue", "covey-apps"):
             cluster[1].call("dcm", "component_wake", name=name)
         yield lab
 
