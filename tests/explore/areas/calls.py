@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import covey
 
+from explore.shipped import APP
 from explore.sites import NODES
 from explore.steps import step
 from explore.world import Area, Unsettled, World, cancel_all
@@ -196,7 +197,8 @@ class Calls(Area):
                 status = await bus.call("bus", "status")
                 reported += sum(status["losses"].values())
                 for pool in status.get("pools", ()):
-                    yield Unsettled("leak/worker-slots", f"{name} still has {pool}")
+                    if pool["service"] != APP:  # A declared app keeps running, and `packages.py` checks it.
+                        yield Unsettled("leak/worker-slots", f"{name} still has {pool}")
         first_sent_at = min(self._sent.values(), default=0)
         lost = self._count_unrun()
         is_excused = self._longest_drain >= DRAIN_SECONDS and lost <= reported
