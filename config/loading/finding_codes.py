@@ -240,6 +240,7 @@ FINDINGS: dict[str, str] = {
     "doctor.condition": "A condition cannot be evaluated, so it would not fire. `covey condition show NAME` says why.",
     "doctor.delivery": "A response fails or lacks a file, so alerts may reach nobody. See `covey response show`.",
     "doctor.gone": "A resource disappeared while its alert was active. See `covey condition clear --help`.",
+    "doctor.app_crashing": "An app keeps crashing. `covey resource ls App` shows its last error.",
     "doctor.unreadable": "Resources have been unreadable for some time, so their values are unknown. See "
     "`covey condition show resource-unreadable`.",
     "doctor.rollout": "A change of declared resources has not reached all nodes and cannot go on, or a node runs a "

@@ -48,6 +48,7 @@ from covey.components.management.alerts.definitions import (
 from covey.components.management.alerts.messages import Undecided, call_alert_peer
 from covey.components.management.alerts.silences import is_silenced
 from covey.components.resources.host import ResourcesHost
+from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.resources.rpc.class_variants import Variant
 from covey.components.resources.rpc.orphans import Orphan, defined_nodes
 from covey.components.sections.service import read_stored
@@ -186,7 +187,7 @@ class ConditionStatus:
         built_in = {
             name: {**msgspec.to_builtins(condition), "built_in": True}
             for name, condition in conditions.items()
-            if condition.cls == EVERY_CLASS or condition.cls in health_classes
+            if condition.cls not in HEALTH_CLASSES or condition.cls in health_classes
         }
         definitions = dict(sorted((built_in | stored).items()))
         stored_responses = (await read_stored(self._bus, RESPONSES_PREFIX)).values

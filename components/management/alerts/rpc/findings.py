@@ -10,6 +10,7 @@ from covey.components.management.alerts.definitions import BUILT_IN_CONDITIONS, 
 from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.resources.rpc.orphans import Orphan
 from covey.config.hints.suggestions import format_some
+from covey.controllers.packages.manifest import APP_CLASS
 from covey.controllers.schema.catalog import YIELDING_CLASSES
 from covey.controllers.schema.key_notation import key_text
 from covey.plugins.discovery import YIELDING, find_plugins
@@ -22,7 +23,7 @@ _KINDS = {"covey.components": "component", "covey.controllers": "controller"}
 
 
 def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Finding]:
-    """Report why a condition cannot be evaluated, its failing responses and gone alerts, and unreadable resources."""
+    """Report why a condition cannot be evaluated, its failing responses and gone alerts, and failing resources."""
     name, built_in = report.name, report.definition.get("built_in")
     for problem in report.problems:
         # Other checks report offline nodes.
@@ -38,7 +39,11 @@ def condition_findings(report: ConditionReport, names: NodeNames) -> Iterator[Fi
         if gone[0].cls in ("FileSystem", "Adapter"):
             hint += "; to skip those of containers, copy the `select` from `covey condition examples`"
         yield _warning("doctor.gone", [record.node for record in gone], message, hint)
-    if name == "resource-unreadable" and (fired := [record for record in records if report.state(record) == "fired"]):
+    fired = [record for record in records if report.state(record) == "fired"]
+    if name == "app-crashing" and (apps := [record for record in fired if record.cls == APP_CLASS]):
+        message = f"apps keep crashing: {_format_resources(apps, names)}"
+        yield _warning("doctor.app_crashing", [record.node for record in apps], message, "see `covey resource ls App`")
+    if name == "resource-unreadable" and fired:
         message = f"resources cannot be read: {_format_resources(fired, names)}"
         yield _warning(
             "doctor.unreadable", [record.node for record in fired], message, f"`covey condition show {name}`"
