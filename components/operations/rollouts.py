@@ -184,7 +184,8 @@ async def wait_for_rollout(
                 shown.add((rollout.id, row))
                 if row.state == "failed" and names is not None and row.declaration not in names:
                     continue  # The warning or the error at the end has that.
-                operation.report_progress(": ".join(filter(None, [row.name, row.state, describe_node(row)])))
+                note = describe_node(replace(row, message=row.message.partition("\n")[0]))
+                operation.report_progress(": ".join(filter(None, [row.name, row.state, note])))
         return rollout
 
     rollout = await poll_until(
