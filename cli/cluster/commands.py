@@ -485,6 +485,7 @@ def wait_for(predicate: str) -> int:
     A node is ready when the registry is writable, its registry server (if any) votes, its plugins run with the
     cluster's settings, its resources are stored, it knows the classes of all nodes, and it has probed every failover
     service. A node with a failed controller or component is not ready, unless that plugin is blocked or disabled.
+    Neither is a node with an app that is starting or keeps crashing.
 
     Exits with code 7 after --timeout (default: 60s), and says what it was waiting for. Only `ready` also waits
     for the local daemon to start; it exits with code 9 if there still is none.

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
 from typing import Any
 
 from covey.bus.rpc.component_context import Local
+from covey.components.interfaces.plugins import PluginObstacle
 from covey.controllers.builtin.app.host_checks import read_secrets
 from covey.controllers.builtin.app.interface import AppStatus
 from covey.controllers.builtin.app.records import read_records, write_records
@@ -63,6 +64,15 @@ class NodeApps:
         """Return the dynamic attributes of an app."""
         supervisor = self._supervisors.get(name)
         return supervisor.status() if supervisor else AppStatus()
+
+    def find_obstacles(self) -> Iterator[PluginObstacle]:
+        """Yield each recorded app that keeps crashing, or has no ready copy."""
+        for name in self._specs:
+            status = self.status(name)
+            if status.is_crashing:
+                yield PluginObstacle(f"app {name} keeps crashing: {status.error}", failed=True)
+            elif status.state != "running":
+                yield PluginObstacle(f"app {name} has not started yet")
 
     async def deploy(self, spec: AppSpec) -> None:
         """Run an app with this spec from now on. Raises Failed if it does not become ready."""

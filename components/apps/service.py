@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import covey
 from covey.components.interfaces.dcm import call_dcm
+from covey.components.interfaces.plugins import PluginObstacle
 from covey.controllers.builtin.app.interface import SERVICE, AppStatus
 from covey.controllers.builtin.app.spec import AppSpec
 
@@ -43,6 +44,11 @@ class AppService:
     async def status(self, *, name: str) -> AppStatus:
         """Return the state of an app's process."""
         return self._apps.status(name)
+
+    @covey.verb(covey.Role.COMPONENT, read_only=True, routine=True)
+    async def obstacles(self) -> list[PluginObstacle]:
+        """Return the apps that keep this node from being ready."""
+        return list(self._apps.find_obstacles())
 
 
 async def main(context: covey.ComponentContext) -> None:

@@ -1,10 +1,12 @@
-"""Reports what is not ready, for `covey cluster wait-for ready`: this node's plugins, and nodes in failover."""
+"""Reports what is not ready, for `covey cluster wait-for ready`: plugins, apps, and nodes in failover."""
 
 from collections.abc import Awaitable, Callable, Iterator
+from typing import Protocol
 
 from covey.bus.messages import Role
 from covey.bus.rpc.services.service import Request, verb
 from covey.bus.rpc.services.withheld import WITHHELD, may_see_data
+from covey.bus.rpc.typed.interface import Interface
 from covey.components.client.failover_readiness import read_failover_obstacles
 from covey.components.dcm.lifecycle.rpc_context import RpcContext
 from covey.components.dcm.plugins.status import COMPONENTS, CONTROLLERS, PluginList
@@ -14,6 +16,17 @@ from covey.components.interfaces.resources import call_resources
 from .hosting.host import ComponentHost
 
 FAILED_STATES = ("failed", "incompatible")
+
+APPS = "covey-apps"
+
+
+class _AppMethods(Protocol):
+    """The handler is in `components/apps/service.py`."""
+
+    async def obstacles(self) -> list[PluginObstacle]: ...
+
+
+_call_apps = Interface(APPS, _AppMethods)
 
 
 class ReadinessHandlers:
@@ -33,7 +46,7 @@ class ReadinessHandlers:
 
     @verb(Role.LOOK, read_only=True)
     async def readiness(self, request: Request) -> list[PluginObstacle]:
-        """Return an obstacle for each controller or plugin component that should run here and is not ready."""
+        """Return an obstacle for each controller, plugin component or app that should run here and is not ready."""
         self._rpc.require_online("check its readiness")
         if await self._is_forming():
             return [PluginObstacle("not all hosts of its `cluster.servers` have joined")]
@@ -51,9 +64,11 @@ class ReadinessHandlers:
         rows = [row for row in rows if row.state not in ("blocked", "shadowed") and not row.idle]
         # A row without a package is only a setting, and the cluster may ship its plugin later.
         rows = [row for row in rows if row.package]
+        apps = await self._fetch_app_obstacles(rows)
         if not may_see_data(request):
             rows = [row.without_reason() for row in rows]
-        return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows)]
+            apps = [PluginObstacle("an app is starting or keeps crashing", each.failed) for each in apps]
+        return [*_controller_obstacles(rows, outcomes), *self._component_obstacles(rows), *apps]
 
     @verb(Role.LOOK, read_only=True)
     async def failover_readiness(self) -> dict[str, str]:
@@ -62,6 +77,12 @@ class ReadinessHandlers:
         local_node = self._rpc.local_node
         nodes = local_node.require_replica().nodes.nodes.values()
         return await read_failover_obstacles(local_node.bus, [node.name for node in nodes])
+
+    async def _fetch_app_obstacles(self, rows: list[PluginRow]) -> list[PluginObstacle]:
+        """Ask the supervisor of apps, if it runs. On a node with apps, the first discovery of `App` wakes it."""
+        if any((row.package, row.name, row.state) == ("covey", APPS, "running") for row in rows):
+            return await _call_apps(self._rpc.local_node.bus).obstacles()
+        return []
 
     def _component_obstacles(self, rows: list[PluginRow]) -> Iterator[PluginObstacle]:
         for row in rows:

@@ -172,6 +172,34 @@ def test_an_app_that_keeps_crashing_raises_an_alert(nodes, tmp_path):
     block_until(lambda: "critical: app-crashing fired" in node.log.read_text(), timeout=60)
     assert read_app(node)["Error"] == "it exited with code 1: \\x1b[2Jdisk is gone"
     assert "\x1b" not in node.log.read_text()
+    block_until(lambda: "app-crashing" in node.covey("cluster", "status").out, timeout=30)
+    assert "fired" in succeed(node.covey("condition", "show", "app-crashing")).out
+    assert "apps keep crashing: App" in node.covey("doctor").out
+    (obstacle,) = node.call("dcm", "readiness")
+    assert obstacle["failed"] and obstacle["reason"].startswith("app shop keeps crashing: it exited with code 1")
+
+
+@pytest.mark.extended
+def test_a_node_is_ready_only_once_its_app_runs(nodes, tmp_path):
+    cluster = start_nodes(nodes, isolation="process")
+    node, flag = cluster[1], cluster.folder / "hold"
+    node.wait_ready()
+    assert "covey:covey-app" not in node.processes().values()
+    holds = f"import time\nwhile os.path.exists({str(flag)!r}): time.sleep(0.05)"
+    succeed(deploy(node, tmp_path, make_app(tmp_path, "1", holds)))
+    assert node.stop() == 0
+    flag.touch()
+    node.start()
+
+    def is_held():
+        result = node.covey("cluster", "wait-for", "ready", "--timeout", "5s")
+        assert result.code != 0
+        return "app shop has not started yet" in result.out + result.err
+
+    block_until(is_held, timeout=60)
+    flag.unlink()
+    succeed(node.covey("cluster", "wait-for", "ready"))
+    assert node.call("shop", "version") == "1"
 
 
 @pytest.mark.extended
