@@ -43,7 +43,20 @@ from covey.controllers.schema.key_notation import key_text
 from covey.controllers.schema.queries import AssignedResource
 from covey.controllers.schema.secret_tracking import fields_showing_secrets, register_secrets
 from covey.controllers.schema.values import format_value
-from covey.errors import CoveyError, Failed, OtherKey, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
+from covey.errors import (
+    ConnectionLost,
+    CoveyError,
+    Failed,
+    NoDaemon,
+    NoService,
+    OtherKey,
+    PluginError,
+    ResourceNotFound,
+    Retry,
+    ServiceDied,
+    Timeout,
+    Unsupported,
+)
 from covey.plugins import log_handlers
 from covey.plugins.tracebacks import PluginRoot, format_traceback_tail
 from msgspec import UNSET
@@ -76,6 +89,9 @@ CALL_TIMEOUT_SECONDS = 10.0
 
 REPLY_MARGIN_SECONDS = 0.2
 """How long before the caller's deadline a call is abandoned, which leaves time to report where it hung."""
+
+OUTAGE_ERRORS = (ConnectionLost, NoDaemon, NoService, ServiceDied, Timeout)
+"""A service that a controller has called is away. That is no bug, so it is logged without a traceback."""
 
 FAILURE_LOG_PERIOD_SECONDS = 600.0
 
@@ -753,7 +769,7 @@ class ControllerService:
         """Remember why discovery failed, for `covey plugin why`."""
         self.reason = error.message if error.message.startswith("discover") else f"discover: {error.message}"
         self.detail = self._format_traceback(error)
-        self._log_error(self.reason, self.detail)
+        self._log_error(self.reason, "" if isinstance(error, OUTAGE_ERRORS) else self.detail)
 
     def _format_traceback(self, error: CoveyError) -> str:
         return format_traceback_tail(error.__cause__ or error, self._root)

@@ -18,7 +18,18 @@ from covey.controllers.runtime.executor import Executor
 from covey.controllers.runtime.rpc import ControllerService
 from covey.controllers.schema.classes import from_wire, resource_id
 from covey.controllers.schema.description import load_description
-from covey.errors import BadAttribute, CoveyError, Failed, PluginError, ResourceNotFound, Retry, Timeout, Unsupported
+from covey.errors import (
+    BadAttribute,
+    CoveyError,
+    Failed,
+    PluginError,
+    ResourceNotFound,
+    Retry,
+    ServiceDied,
+    Timeout,
+    Unsupported,
+)
+from covey.plugins.log_handlers import TRACEBACK
 from covey.plugins.tracebacks import PluginRoot
 from support.waiting import once_hung
 
@@ -304,6 +315,16 @@ def test_each_method_requires_its_role() -> None:
         "preview": Role.COMPONENT,
         "action": Role.COMPONENT,
     }
+
+
+@pytest.mark.parametrize(("error", "has_traceback"), [(ServiceDied("dcm died"), False), (KeyError("bug"), True)])
+async def test_a_discovery_that_fails_in_an_outage_is_logged_without_a_traceback(
+    service: ControllerService, gpu: Gpu, caplog: pytest.LogCaptureFixture, error: Exception, has_traceback: bool
+) -> None:
+    gpu.found = error
+    with pytest.raises(CoveyError):
+        await service.discover(REQUEST)
+    assert any(getattr(record, TRACEBACK, "") for record in caplog.records) == has_traceback
 
 
 async def test_errors_are_logged_with_a_separate_traceback_and_failures_only_once(
