@@ -32,13 +32,15 @@ RESERVED = (*CORE, "broker", "bus", "controller", "controllers")
 RESERVED_PREFIXES = ("controller.", "client-", "join-")
 """Names that a plugin component cannot have."""
 YIELDING = {
+    ("covey.components", "app"): "App",
     ("covey.components", "covey-apps"): "App",
+    ("covey.components", "plugin"): "Plugin",
     ("covey.controllers", "app"): "App",
     ("covey.controllers", "file"): "File",
     ("covey.controllers", "plugin"): "Plugin",
     ("covey.controllers", "postgresql"): "PostgresqlInstance",
 }
-"""Built-in plugins, with their classes, that are left out if another has the name: plugins could use it first."""
+"""Names that plugins could use before covey did. The built-in plugin of that name and its class are then left out."""
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 
@@ -80,8 +82,8 @@ def find_plugins(entry_points: Iterable[EntryPoint] | None = None) -> list[Candi
             candidate.value,
         ),
     )
-    taken = YIELDING.keys() & {(candidate.group, candidate.name) for candidate in ordered if not candidate.is_built_in}
-    ordered = [each for each in ordered if not (each.is_built_in and (each.group, each.name) in taken)]
+    taken = {each.name for each in ordered if (each.group, each.name) in YIELDING and not each.is_built_in}
+    ordered = [each for each in ordered if not (each.is_built_in and each.name in taken)]
     if not management.is_installed():  # The metadata of covey lists their components all the same.
         ordered = [each for each in ordered if not each.value.startswith(management.PACKAGE)]
     owners: dict[tuple[str, str], Candidate] = {}

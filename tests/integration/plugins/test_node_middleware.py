@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("instant_threads")]
 
 Start = Callable[..., HostedNode]
 
-RUNNING = {"app": "running", "gpu": "running"}
+RUNNING = {"shop": "running", "gpu": "running"}
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @pytest.fixture
 def start(site: Path, cluster: Callable[..., HostedCluster]) -> Start:
-    put_component(site, "app", source("app"))
+    put_component(site, "shop", source("shop"))
     put_controller(site, "gpu", "yield covey.Found('Gpu', key={'Index': 1})")
     return lambda *names, **sections: cluster(middleware=names, labels={}, **sections)[1]
 
@@ -56,7 +56,7 @@ def test_refusing_everything_spares_supervision_and_built_in_plugins(site: Path,
     node = start("gate", components={"failover": {}}, controllers={"host": {}})
     assert plugin_states(node) == RUNNING
     with pytest.raises(Refused, match=r"closed.*middleware Gate"):
-        node.call("app", "get")
+        node.call("shop", "get")
     node.call("controller.gpu", "read", cls="Gpu", key={"Index": 1})
     node.call("failover", "findings")
     for name in RUNNING:
@@ -86,7 +86,7 @@ def test_a_reload_switches_middleware_and_refuses_one_that_is_unusable(site: Pat
         reload_with(node, "gate", "broken")
     with pytest.raises(InvalidFile, match="did you mean 'gate'"):
         reload_with(node, "gaet")
-    assert node.call("app", "get") == 1
+    assert node.call("shop", "get") == 1
 
     assert not reload_with(node, "gate")["warnings"]
     assert node.call("dcm", "plugin_why", name="gate")["reason"] == "middleware: gate (on)"
@@ -95,10 +95,10 @@ def test_a_reload_switches_middleware_and_refuses_one_that_is_unusable(site: Pat
         reload_with(node, "gate")
     assert "plugins could not start again with the middleware gate" in str(node.call("dcm", "doctor", timeout=60))
     with pytest.raises(Refused):
-        node.call("app", "get")
+        node.call("shop", "get")
 
     reload_with(node)
-    assert node.call("app", "get") == 1
+    assert node.call("shop", "get") == 1
 
 
 @pytest.mark.parametrize(("code", "reason"), [("import absent", "'absent'"), ("import os; os._exit(3)", "status 3")])
