@@ -11,6 +11,7 @@ from io import TextIOWrapper
 
 from covey.components.daemon.process import console
 from covey.components.system.prctl import die_with_parent
+from covey.config.secrets.secret_variables import remember_secret_variables
 from covey.plugins import log_handlers
 
 from .runner import run_app
@@ -20,6 +21,7 @@ def main(target: str, package: str, parent: str) -> int:
     """Run an app, and return the exit code."""
     if not die_with_parent(int(parent)):  # The change of user has cleared what the parent could have set.
         return 1
+    remember_secret_variables()
     with suppress(OSError):  # A system user often has no home, and then stays in the root directory.
         os.chdir(os.environ["HOME"])
     site.addsitedir(package)  # It is on the path already, but its .pth files have not been read.

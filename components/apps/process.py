@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from covey.bus.rpc.component_context import Local
+from covey.config.secrets.secret_variables import SECRET_NAMES_VARIABLE
 from covey.controllers.builtin.app.host_checks import find_account, read_secrets, read_traits
 from covey.controllers.commands.process_tags import TAG_VARIABLE, find_by_tag_variable
 from covey.controllers.packages.store import locate_version
@@ -46,6 +47,7 @@ def prepare_launch(release: Release, local: Local) -> Launch:
         "PATH": os.pathsep.join([str(package / "bin"), str(Path(sys.executable).parent), SYSTEM_PATH]),
         **spec.plain_variables,
         **(release.secrets or read_secrets(spec)),
+        SECRET_NAMES_VARIABLE: " ".join(spec.secret_files),
         "COVEY_STATE": local.state_dir,
         TAG_VARIABLE: _make_tag(spec.name, local),
     }

@@ -11,7 +11,7 @@ from covey.errors import Failed
 
 DEFAULT_STOP_TIMEOUT = timedelta(seconds=130)
 
-RESERVED_VARIABLES = ("COVEY_OWNER", "COVEY_PROCESS_TAG", "COVEY_STATE", "NOTIFY_SOCKET")
+RESERVED_VARIABLES = ("COVEY_OWNER", "COVEY_PROCESS_TAG", "COVEY_SECRET_VARIABLES", "COVEY_STATE", "NOTIFY_SOCKET")
 """The node sets these, and cannot supervise an app that has other values."""
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")

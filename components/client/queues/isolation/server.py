@@ -20,6 +20,7 @@ from typing import NoReturn
 import psutil
 from covey.components.client.queues.job_function import JobFunction
 from covey.components.system.prctl import adopt_orphans
+from covey.config.secrets.secret_variables import remember_secret_variables
 from covey.controllers.commands.descendants import kill_descendants
 from covey.controllers.commands.pidfd import pidfd_open
 
@@ -55,6 +56,7 @@ def main(close_connections: Callable[[], None]) -> None:
     `close_connections` closes covey's blocking connections, which connect again in a forked child.
     """
     worker_pid, attempts_descriptor, setup_descriptor = map(int, sys.argv[1:4])
+    remember_secret_variables()  # An attempt truncates text, after which the worker could not recognize a secret.
     _set_signals()
     adopt_orphans()
     attempts = _take_socket(attempts_descriptor)
