@@ -14,6 +14,7 @@ from covey.components.management.declared.model.selectors import bind_selectors
 from covey.components.management.declared.store.content_store import TRANSFER_TIMEOUT_SECONDS
 from covey.components.records.registry_keys import APPLICATIONS_PREFIX
 from covey.components.sections.plan import APPLICATIONS_SECTION, GUARDS, Plan
+from covey.components.sections.service import read_stored
 from covey.config.capabilities import PACKAGES
 from covey.config.hints.suggestions import format_some
 from covey.config.loading.findings import Problem
@@ -39,17 +40,15 @@ class AppCheck:
 
     async def run(self) -> list[Problem]:
         """Return the errors, and add the warnings to the plan."""
-        entries = await read_planned(self._bus, self._plan, PREFIX, GUARD_KEY)
-        declarations = as_declarations({name: entry for name, entry in entries.items() if entry["class"] == APP_CLASS})
-        # A plugin's class of the same name is no package.
-        apps = {name: each for name, each in bind_selectors(declarations, self._labels).items() if each.is_package}
+        apps = self._select_apps(await read_planned(self._bus, self._plan, PREFIX, GUARD_KEY))
+        present_apps = self._select_apps((await read_stored(self._bus, PREFIX)).values)
         changed = [name for name in apps if PREFIX + name in self._plan.put]
         if changed:
             try:
                 await require_feature(self._bus, PACKAGES, f"an {APP_CLASS}")
             except Refused as error:
                 return [problem_at((changed[0], "class"), error.message, error.hint)]
-        if not apps:
+        if not (apps or present_apps):
             return []
         hosts = await survey_hosts(self._local_node)
         problems = []
@@ -57,9 +56,13 @@ class AppCheck:
             for part in split_by_node(apps[name], list(self._labels)).values():
                 obstacles = await self._find_obstacles(name, part, hosts)
                 problems += [problem_at((name, "values"), *obstacle) for obstacle in obstacles]
-        applications = await read_planned(self._bus, self._plan, APPLICATIONS_PREFIX, GUARDS + APPLICATIONS_SECTION)
-        self._plan.warnings += await asyncio.to_thread(list, self._warn_of_grants(apps, applications, hosts))
+        await self._check_grants(apps, present_apps, hosts)
         return problems
+
+    def _select_apps(self, entries: Mapping[str, Any]) -> dict[str, Declaration]:
+        declarations = as_declarations({name: entry for name, entry in entries.items() if entry["class"] == APP_CLASS})
+        # A plugin's class of the same name is no package.
+        return {name: each for name, each in bind_selectors(declarations, self._labels).items() if each.is_package}
 
     async def _find_obstacles(self, name: str, app: Declaration, hosts: Mapping[str, Host]) -> list[Obstacle]:
         """Return why nodes refuse an app that has no `per_node`. Equal reasons are merged."""
@@ -85,24 +88,40 @@ class AppCheck:
             for obstacle, names in nodes_by_obstacle.items()
         ]
 
-    def _warn_of_grants(
-        self, apps: Mapping[str, Declaration], applications: Mapping[str, Any], hosts: Mapping[str, Host]
-    ) -> Iterator[str]:
-        """Yield a warning for each user without an entry. An entry may name a group, which this host then resolves."""
-        listed = {name for entry in applications.values() for name in entry["users"]}
-        listed_uids = {uid for name in listed for uid in uids_of(name) or ()}
-        for name, app in apps.items():
-            users = set()
-            for node in filter(app.concerns, hosts):
-                user, traits = app.for_node(node).values.get("User"), hosts[node].traits
-                if isinstance(user, str) and user not in ("root", traits.user):  # These are admins.
-                    users.add(user)
-            for user in sorted(users - listed):
-                if listed_uids.isdisjoint(uids_of(user) or ()):
-                    yield (
-                        f"resources/{name} runs as {user}, who has no entry in `applications`; "
-                        "without one or a role, the app can offer no service and use no queue"
-                    )
+    async def _check_grants(
+        self, apps: Mapping[str, Declaration], present_apps: Mapping[str, Declaration], hosts: Mapping[str, Host]
+    ) -> None:
+        """Warn of the apps that will have no grants, and of the present ones that lose theirs while they may run."""
+        planned = await read_planned(self._bus, self._plan, APPLICATIONS_PREFIX, GUARDS + APPLICATIONS_SECTION)
+        present = (await read_stored(self._bus, APPLICATIONS_PREFIX)).values
+        lacking_before = await asyncio.to_thread(_find_users_without_entry, present_apps, present, hosts)
+        lacking_after = await asyncio.to_thread(_find_users_without_entry, present_apps, planned, hosts)
+        for name, user in sorted(lacking_after - lacking_before):
+            self._plan.warnings.append(
+                f"{user} loses its entry in `applications` at once, while resources/{name} may still run as that user, "
+                "so its calls may fail and its running jobs may run twice; "
+                "keep the entry, and remove it in a later apply, once the app has stopped"
+            )
+        for name, user in sorted(await asyncio.to_thread(_find_users_without_entry, apps, planned, hosts)):
+            self._plan.warnings.append(
+                f"resources/{name} runs as {user}, who has no entry in `applications`; "
+                "without one or a role, the app can offer no service and use no queue"
+            )
+
+
+def _find_users_without_entry(
+    apps: Mapping[str, Declaration], applications: Mapping[str, Any], hosts: Mapping[str, Host]
+) -> set[tuple[str, str]]:
+    """Return each such user after its app's name. An entry may name a group, which this host resolves. This blocks."""
+    listed = {name for entry in applications.values() for name in entry["users"]}
+    listed_uids = {uid for name in listed for uid in uids_of(name) or ()}
+    users = set()
+    for name, app in apps.items():
+        for node in filter(app.concerns, hosts):
+            user, traits = app.for_node(node).values.get("User"), hosts[node].traits
+            if isinstance(user, str) and user not in ("root", traits.user):  # These are admins.
+                users.add((name, user))
+    return {(name, user) for name, user in users if user not in listed and listed_uids.isdisjoint(uids_of(user) or ())}
 
 
 def list_app_obstacles(user: str | None, manifest: Manifest, host: Host) -> Iterator[Obstacle]:
