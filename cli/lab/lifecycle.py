@@ -15,7 +15,7 @@ from covey.components.dcm.storage.lock import lock_holder
 from covey.components.interfaces.health import ClusterStatus
 from covey.components.interfaces.registry import RegistryStatus
 from covey.components.operations.waiting import poll_until
-from covey.errors import LabFailed, NoDaemon, Refused, Timeout
+from covey.errors import CoveyError, LabFailed, NoDaemon, Refused, Timeout
 
 from . import etcd
 from .defining import define_nodes, for_each
@@ -26,7 +26,7 @@ from .progress import Progress
 Report = Callable[[str], None]
 
 STOP_TIMEOUT_SECONDS = 25.0
-"""Graceful shutdown timeout. The daemon kills its own components after 20 s."""
+"""Graceful shutdown timeout. The daemon kills its own components after 20 s, unless one asks for more time."""
 
 MAX_CONCURRENT_STARTS = 8
 """Daemons that start at a time."""
@@ -259,8 +259,24 @@ def stop_daemon(daemon: Daemon, report: Report, seconds: float = STOP_TIMEOUT_SE
 
 def _stop_daemons(daemons: list[Daemon], report: Report, seconds: float) -> list[dict[str, Any]]:
     """Stop daemons together, so that they leave in few views and none has to follow the departure of the others."""
-    late = stop_all(daemons, seconds)
+    late = stop_all(daemons, seconds, _is_stop_extended)
     return [_finish_stop(daemon, daemon in late, report, seconds) for daemon in daemons]
+
+
+def _is_stop_extended(daemons: list[Daemon], timeout: float) -> bool:
+    """Return whether a component of one of these daemons has asked for more time to stop. Blocks."""
+
+    async def ask(node: Node) -> bool:
+        try:
+            async with asyncio.timeout(timeout), open_session(Settings(state=str(node.state)), timeout) as session:
+                return bool(await session.dcm().stop_extensions())
+        except CoveyError, TimeoutError:
+            return False
+
+    async def ask_all() -> list[bool]:
+        return await asyncio.gather(*(ask(daemon.node) for daemon in daemons))
+
+    return any(asyncio.run(ask_all()))
 
 
 def _finish_stop(daemon: Daemon, late: bool, report: Report, seconds: float) -> dict[str, Any]:

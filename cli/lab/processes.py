@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -16,6 +17,7 @@ from typing import IO, NamedTuple
 
 import psutil
 from covey.bus.polling import Poll
+from covey.components.client.stop_extensions import POLLS_PER_TIMEOUT
 from covey.components.daemon.process.fork_server import ForkedProcess, ForkServer
 from covey.controllers.host.procfs import read_host_boot_id
 from covey.errors import LabFailed, Refused
@@ -151,16 +153,24 @@ def set_paused(daemon: Daemon, paused: bool) -> int:
     return len(family)
 
 
-def stop_all(daemons: list[Daemon], seconds: float) -> list[Daemon]:
-    """Send SIGTERM to all daemons, and return those that still have processes once none has exited for `seconds`."""
+def stop_all(daemons: list[Daemon], seconds: float, is_extended: Callable[[list[Daemon], float], bool]) -> list[Daemon]:
+    """Send SIGTERM to all daemons, and return those that still have processes once none has exited for `seconds`.
+
+    That time also starts again while `is_extended` says, within a timeout, that one of them has asked for more.
+    """
     processes = all_processes() if daemons else []
     remaining = [(daemon, daemon_processes(daemon.pid, processes)) for daemon in daemons]
     for daemon in daemons:
         with suppress(ProcessLookupError):
             os.kill(daemon.pid, signal.SIGTERM)
-    deadline = time.monotonic() + seconds
+    interval = seconds / POLLS_PER_TIMEOUT
+    deadline, next_poll = time.monotonic() + seconds, time.monotonic() + interval
     while remaining and time.monotonic() <= deadline:
         time.sleep(0.02 + 0.001 * len(remaining))
+        if time.monotonic() >= next_poll:
+            if is_extended([daemon for daemon, _ in remaining], interval):
+                deadline = time.monotonic() + interval + seconds
+            next_poll = time.monotonic() + interval
         before = len(remaining)
         remaining = [(daemon, family) for daemon, family in remaining if any(_is_alive(each.handle) for each in family)]
         if len(remaining) < before:

@@ -118,7 +118,7 @@ def test_kill_reports_surviving_processes(node: Node, daemon: Daemon, monkeypatc
 def test_stop_terminates_the_daemon_and_waits(node: Node, daemon: Daemon) -> None:
     process_info = processes.find_daemon(node)
     assert process_info is not None
-    assert processes.stop_all([process_info], 5.0) == []
+    assert processes.stop_all([process_info], 5.0, lambda *_: False) == []
     assert processes.find_daemon(node) is None
 
 
