@@ -45,7 +45,7 @@ class Supervisor:
         assert isinstance(self._outcome, DeploymentFailed)
         text = f"the app '{self._name}' did not become ready: {self._outcome.reason}"
         if self._outcome.output:
-            text = "\n".join([f"{text}; its output ended with:", *self._outcome.output])
+            text = "\n".join([text, "its output ended with:", *self._outcome.output])
         raise Failed(text, f"see `covey log show -s 'component == \"{self._name}\"'`")
 
     async def stop(self) -> None:

@@ -222,3 +222,19 @@ def test_the_plan_refuses_what_a_node_must_not_run_and_warns_of_missing_grants(n
     assert "warning" not in plan() + plan(User="root")
     by_hand = node.covey("resource", "define", "App", "Name=shop", "Run=shop:app", f"Package=sha256:{'0' * 64}")
     assert "needs a User" in by_hand.err
+
+
+@pytest.mark.extended
+@pytest.mark.logs_traceback("no database")
+def test_a_failed_deployment_is_reported_once_and_stays_the_last_error_until_a_restart(nodes, tmp_path):
+    node, good = start_nodes(nodes, isolation="process")[1], make_app(tmp_path, "1")
+    succeed(deploy(node, tmp_path, good))
+    result = deploy(node, tmp_path, make_app(tmp_path, "2", "raise OSError('no database')"))
+    output = result.out + result.err
+    progress = "n1: failed: resources/shop: set failed: the app 'shop' did not become ready: it exited with code 1"
+    assert progress in output.splitlines()
+    assert output.count("its output ended with") == 1
+    succeed(deploy(node, tmp_path, good))
+    block_until(lambda: "a new copy did not become ready" in (read_app(node).get("Error") or ""), timeout=30)
+    succeed(node.covey("resource", "run", "App", "Name=shop", "Restart"))
+    block_until(lambda: not read_app(node).get("Error"), timeout=30)
