@@ -46,6 +46,8 @@ class Supervisor:
         text = f"the app '{self._name}' did not become ready: {self._outcome.reason}"
         if self._outcome.output:
             text = "\n".join([text, "its output ended with:", *self._outcome.output])
+        if release.spec.overlap and self.machine.state == "running":  # A rollout would not show this as a hint.
+            text += "\nif the new copy needs a port that the old one holds, set `Overlap: false`"
         raise Failed(text, f"see `covey log show -s 'component == \"{self._name}\"'`")
 
     async def stop(self) -> None:
