@@ -104,7 +104,7 @@ suite_deb() {
     COVEY_DEB_REVISION=$REVISION pytest -vx --tb=short tests/netns/test_debian_package.py
 }
 
-## Shipped packages on systemd hosts without an index, through SSH and through kills (as `ha`, and openssh-server; OPTIONS=; half an hour)
+## Shipped packages on systemd hosts without an index, through SSH and through kills (as `ha`, and openssh-server; OPTIONS=; an hour)
 suite_packages() {
     COVEY_HA_LOGS=$VENV/packages-logs pytest -v --tb=short tests/netns/test_shipped_*.py "${options[@]}"
 }
