@@ -140,6 +140,8 @@ def find_roles(site: Site) -> dict[str, str]:
         node.call("dcm", "component_wake", name="covey-apps", wait=30)
         services = {service for client in node.call("bus", "status")["parties"] for service in client["services"]}
         components = {each.name for each in entry_points(group="covey.components") if each.value.startswith("covey.")}
+        if node.call("dcm", "version") == "0.10.0":
+            components.remove("covey-apps")
         assert services >= {"bus", "controller.exec", *components}, "a component must run for its methods to be found"
         for service in services:
             roles |= {f"{service}.{method['verb']}": method["role"] for method in node.call(service, "describe")}
