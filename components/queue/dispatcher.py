@@ -90,6 +90,12 @@ class Dispatcher:
 
     # --- requests; each raises NoQuorum ---
 
+    async def require_newest_format(self, subject: str) -> None:
+        """Return once the newest format is stored. Raises Refused, and names `subject`, until all nodes read it."""
+        if not self._storage.has_newest_format:
+            await _reading(self._storage.raise_format(subject), expected=covey.Refused)
+            await self.execute(lambda _: None)
+
     async def publish(self, events: list[Publication]) -> list[Delivery]:
         """Add events in their order, over several commits if they are large."""
         deliveries: list[Delivery] = []
@@ -412,11 +418,11 @@ def _publish(events: Sequence[Publication], machine: QueueMachine) -> list[Deliv
     return [machine.publish(event) for event in events]
 
 
-async def _reading[T](read: Awaitable[T]) -> T:
+async def _reading[T](read: Awaitable[T], expected: type[covey.CoveyError] = covey.NoQuorum) -> T:
     """Await a read for a request. A client repeats the request after NoQuorum, but not after each of these errors."""
     try:
         return await read
-    except covey.NoQuorum:
+    except covey.NoQuorum, expected:
         raise
     except covey.CoveyError as error:
         raise covey.NoQuorum(f"the queues' dispatcher cannot read the registry: {error.message}", "repeat it") from None

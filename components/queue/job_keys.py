@@ -7,10 +7,14 @@ import msgspec
 
 QUEUES_PREFIX = "/queues/"
 """The shares of these keys come on top of the quota, so jobs cannot crowd out users' keys."""
-NEWEST_FORMAT = 3
+BASE_FORMAT = 3
+"""The oldest format that is written, and the newest that a node of 0.10.0 reads."""
+NEWEST_FORMAT = 4
+"""It adds jobs with a key, and cancelled jobs. The format is raised when the first of these is to be stored."""
 
 FENCE_KEY = QUEUES_PREFIX + "dispatcher"
 """Its value names the format of everything under the prefix."""
+FENCE_VALUES = {number: {"format": number} for number in range(1, NEWEST_FORMAT + 1)}
 UPGRADE_KEY = QUEUES_PREFIX + "upgraded"
 """Written when the format is raised to 3. A quota that was set before says nothing about jobs."""
 
@@ -35,6 +39,11 @@ That part shrinks as the reserve is used, so that some of it is left for the nex
 """
 DONE_ALLOWANCE = 2.0
 """A done job keeps its id even without space for its result. Only this multiple of the results' share stops puts."""
+
+
+def read_format(fence_value: object) -> int:
+    """Return the format that a value of the fence names, or 0 if this release does not know it."""
+    return next((number for number, value in FENCE_VALUES.items() if value == fence_value), 0)
 
 
 def format_key(key: tuple[str, str], prefix: str = JOBS_PREFIX) -> str:

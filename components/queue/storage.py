@@ -5,7 +5,8 @@ A new dispatcher writes the fence before it reads the jobs. From then on, no tra
 commit, not even one that is still in flight. So the new dispatcher reads the final state of the jobs.
 
 The fence's value has the format of everything under the prefix. An upgrade or a restore can bring format 1 or 2, in
-which a job's key has its whole state, also when it is done. The format is raised before anything is written.
+which a job's key has its whole state, also when it is done. The format is raised to 3 before anything is written,
+and to 4 only when a job needs that.
 
 The *hold* is the time after a restore in which no job is handed out. `HOLD_KEY` exists while the hold lasts.
 """
@@ -21,21 +22,25 @@ from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import PREFIX, JobKey
+from covey.components.interfaces.queue import PREFIX, SERVICE, JobKey
 from covey.components.interfaces.registry import call_registry
 from covey.components.records.registry_keys import APPLICATIONS_PREFIX
+from covey.config.capabilities import QUEUE_FORMAT_4
 
 from .applications import Applications
 from .job_keys import (
+    BASE_FORMAT,
     BODIES_PREFIX,
     DONE_PREFIX,
     FENCE_KEY,
+    FENCE_VALUES,
     JOBS_PREFIX,
     NEWEST_FORMAT,
     UPGRADE_KEY,
     JobUsage,
     format_key,
     parse_key,
+    read_format,
 )
 from .jobs import Done, QueuedJob, Runnable
 from .records import NUMBERS_PER_REVISION, Subscription, decode_done, decode_job
@@ -46,7 +51,6 @@ log = logging.getLogger(__name__)
 HOLD_KEY = covey.Registry.HOLD_KEY
 TAKEOVER_KEY = PREFIX + "takeover"
 """A change of this key tells a dispatcher at once that it is replaced."""
-FENCE_VALUES = {number: {"format": number} for number in range(1, NEWEST_FORMAT + 1)}
 
 MAX_ETCD_OPERATIONS = 110
 """This keeps a transaction within etcd's default limit."""
@@ -82,7 +86,7 @@ class _Changes(msgspec.Struct):
 
 
 async def enable_queues(bus: covey.Connection) -> covey.RegistryEntry:
-    """Create the fence key if it is missing, raise its format, and return its entry.
+    """Create the fence key if it is missing, raise a format below `BASE_FORMAT`, and return its entry.
 
     Once the key exists, every node starts the queue component. Raises Refused if the stored format is unknown.
     """
@@ -90,15 +94,19 @@ async def enable_queues(bus: covey.Connection) -> covey.RegistryEntry:
         fence = None
         with suppress(covey.KeyNotFound):
             fence = await bus.registry.get(FENCE_KEY)
-        if fence and fence.value not in FENCE_VALUES.values():
+        if fence and not read_format(fence.value):
             raise covey.Refused("the queues are stored in a format that this release cannot read", "upgrade this node")
-        if fence and fence.value == FENCE_VALUES[NEWEST_FORMAT]:
+        if fence and read_format(fence.value) >= BASE_FORMAT:
             return fence
-        writes = [put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT])]
-        if fence:  # This compares nothing, because a busy dispatcher keeps changing the fence.
-            await bus.registry.txn(then=[*writes, put(UPGRADE_KEY, {}), put(TAKEOVER_KEY, {})])
-        else:
-            await bus.registry.txn([{"key": FENCE_KEY, "mod_revision": 0}], writes)
+        writes = [put(FENCE_KEY, FENCE_VALUES[BASE_FORMAT])]
+        if fence:
+            writes += [put(UPGRADE_KEY, {}), put(TAKEOVER_KEY, {})]
+        await bus.registry.txn([{"key": FENCE_KEY, "mod_revision": fence.mod_revision if fence else 0}], writes)
+
+
+async def require_upgraded_nodes(bus: covey.Connection, subject: str) -> None:
+    """Raise Refused, with an error that names `subject`, while a node of 0.10.0 could not read the newest format."""
+    await covey.require_feature(bus, QUEUE_FORMAT_4, subject, component=SERVICE)
 
 
 class Storage:
@@ -111,6 +119,8 @@ class Storage:
         self.applications = Applications()
         """The entries of `applications`, which `watch_jobs` keeps up to date."""
         self._bus = bus
+        self._format = BASE_FORMAT  # The next commit stores it.
+        self._stored_format = BASE_FORMAT
         self._max_operations = max_operations
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
 
@@ -133,9 +143,20 @@ class Storage:
     async def take_over(self) -> None:
         """Become the only writer."""
         fence = await enable_queues(self._bus)
+        self._format = self._stored_format = read_format(fence.value)
         self._revisions = await self._read_revisions() | {FENCE_KEY: fence.mod_revision}
         await self._transact([put(TAKEOVER_KEY, {})])
         self.takeover_revision = self.written_revision
+
+    @property
+    def has_newest_format(self) -> bool:
+        """Whether the fence names the newest format."""
+        return self._stored_format == NEWEST_FORMAT
+
+    async def raise_format(self, subject: str) -> None:
+        """Have the next commit store the newest format. Raises like `require_upgraded_nodes`."""
+        await require_upgraded_nodes(self._bus, subject)
+        self._format = NEWEST_FORMAT
 
     # --- reading ---
 
@@ -247,6 +268,8 @@ class Storage:
     async def commit(self, changes: Changes) -> None:
         """Store the changes. Even if there are none, raise CompareFailed unless this is still the only writer."""
         started_at = asyncio.get_running_loop().time()
+        if self._stored_format != self._format:
+            await self._transact([])
         if changes.is_empty and await self._read_revisions() != self._revisions:
             raise _superseded()
         for operations in split_transactions(changes, self._max_operations):
@@ -261,14 +284,16 @@ class Storage:
         return {key: found.get(key, 0) for key in keys}
 
     async def _transact(self, operations: list[Operation]) -> None:
+        new_format = self._format
         written = await self._bus.registry.txn(
             compare=[{"key": key, "mod_revision": revision} for key, revision in self._revisions.items()],
-            then=[put(FENCE_KEY, FENCE_VALUES[NEWEST_FORMAT]), *operations],
+            then=[put(FENCE_KEY, FENCE_VALUES[new_format]), *operations],
             timeout=TIMEOUT_SECONDS,
         )
         if not written.succeeded:
             raise _superseded()
         self._revisions[FENCE_KEY] = written.revision
+        self._stored_format = new_format
 
 
 def _is_job_key(registry_key: str, prefix: str = JOBS_PREFIX) -> bool:

@@ -9,7 +9,7 @@ from covey.bus.values import models
 from covey.components.client.queues.bodies import compress, read_size
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
-from covey.components.queue.job_keys import DONE_PREFIX, FENCE_KEY, NEWEST_FORMAT, format_key
+from covey.components.queue.job_keys import BASE_FORMAT, DONE_PREFIX, FENCE_KEY, format_key, read_format
 from covey.components.queue.stored_job import StoredJob
 from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 
@@ -35,10 +35,15 @@ def read_result(written: object) -> bool | CoveyError:
     return written if isinstance(written, CoveyError) else models.convert(written, WriteResult, "a write").succeeded
 
 
-async def has_newest_format(engine: RequestRouter, request: Request) -> bool:
-    """Return whether the cluster uses queues, and stores them in the newest format."""
+async def fetch_format(engine: RequestRouter, request: Request) -> int:
+    """Return the format in which the queues are stored, or 0 if they are unused or that format is unknown."""
     try:
         fence = await engine.fetch(messages.Get(FENCE_KEY, "linear"), request, GetResult)
     except KeyNotFound:
-        return False
-    return bool(fence.value == {"format": NEWEST_FORMAT})
+        return 0
+    return read_format(fence.value)
+
+
+def choose_format(job: NewJob) -> int:
+    """Return the oldest format in which a job can be put."""
+    return BASE_FORMAT

@@ -128,7 +128,7 @@ class RegistryService:
         self._engine = engine
         self._node = node
         self._backup_download = BackupDownload()
-        self._takes_jobs = False
+        self._job_format = 0
         self._storing_jobs = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
 
     @verb(Role.LOOK, read_only=True, routine="checks")
@@ -355,15 +355,15 @@ class RegistryService:
     async def _add_permitted_jobs(self, requests: Requests[NewJob]) -> list[bool | CoveyError | None]:
         first = requests.request(0)
         grant = await self._permissions.fetch_write_grant(first)
-        if not self._takes_jobs:
-            self._takes_jobs = await job_writes.has_newest_format(self._engine, first)
+        if self._job_format < max(map(job_writes.choose_format, requests.arguments)):
+            self._job_format = await job_writes.fetch_format(self._engine, first)
         results: list[bool | CoveyError | None] = [None] * len(requests.arguments)
         transactions: dict[int, messages.Transact] = {}
         for position, job in enumerate(requests.arguments):
             try:
                 if grant is not None:
                     grant.require("queues", job.queue)
-                if self._takes_jobs:
+                if self._job_format >= job_writes.choose_format(job):
                     transactions[position] = job_writes.build_transaction(job, requests.request(position))
             except CoveyError as error:
                 results[position] = error

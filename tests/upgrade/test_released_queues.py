@@ -6,11 +6,10 @@ from pathlib import Path
 import covey
 import pytest
 from covey.components.interfaces.queue import Outcome
-from covey.components.queue.job_keys import FENCE_KEY, JOBS_PREFIX, format_key, parse_key
+from covey.components.queue.job_keys import FENCE_KEY, FENCE_VALUES, JOBS_PREFIX, format_key, parse_key
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import decode_state, encode_state
 from covey.components.queue.responses import describe
-from covey.components.queue.storage import FENCE_VALUES
 from covey.testing import Node
 from support.queues.simulated import as_received
 from upgrade.make_queue_fixtures import LARGE_BODY, OFFER_QUEUE, SHARED_BODY, SUBSCRIBERS, WORKER
