@@ -565,7 +565,7 @@ class QueueFull(Refused):
 
 
 class JobNotFound(NotFound):
-    """The queue has no job with this id. It was never added, was removed, or is done and no longer kept."""
+    """The queue has no job with this id. It was never added, was removed, or has ended and is no longer kept."""
 
     code = "queue.job_not_found"
 
@@ -582,6 +582,13 @@ class JobFailed(CoveyError):
     cause and run `covey queue retry`, or remove the job with `covey queue rm`."""
 
     code = "queue.job_failed"
+
+
+class JobCancelled(JobNotFound):
+    """A job was cancelled, or replaced by a later one with its key, so it has no result. A put with its id adds a new
+    job."""
+
+    code = "queue.job_cancelled"
 
 
 class ResultDropped(CoveyError):

@@ -28,6 +28,7 @@ STATE_FLAGS: dict[State, str] = {
     "running": "a worker has",
     "failed": "get no further attempt",
     "done": "have a result",
+    "cancelled": "were cancelled",
 }
 """Each state is a flag, because --state is a global option."""
 

@@ -35,6 +35,7 @@ RECORDED_BATCH_BYTES = 48 * 1024
 """A batch of errors ends at this size, so that a flight recorder keeps it for `covey tap --trace`."""
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
+MAX_PROGRESS_CHARACTERS = 200
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not store it again."""
@@ -54,8 +55,10 @@ Priority = Annotated[int, Meta(ge=0, le=9)]
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""
 
-State = Literal["ready", "delayed", "running", "failed", "done"]
-STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done")
+State = Literal["ready", "delayed", "running", "failed", "done", "cancelled"]
+STATES: tuple[State, ...] = ("ready", "delayed", "running", "failed", "done", "cancelled")
+ENDED_STATES: tuple[State, ...] = ("failed", "done", "cancelled")
+"""A job in one of these states does not run again by itself."""
 
 NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
 
@@ -139,14 +142,22 @@ class Claim(Result, frozen=True):
     claim: int
 
 
+class JobProgress(Result, frozen=True):
+    """The arguments of a handler's latest call of `covey.progress`."""
+
+    message: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARACTERS)]
+    fraction: Annotated[float, Meta(ge=0, le=1)] | None = None
+
+
 class HeldClaim(Claim, frozen=True, omit_defaults=True):
     """A job that a worker has not finished. If it `is_prefetched`, it has not begun, and so cannot stop the worker.
 
-    `is_unrepeatable` is stored, and passed on to the job's later attempts.
+    `is_unrepeatable` is stored, and passed on to the job's later attempts. `progress` replaces the job's last one.
     """
 
     is_prefetched: bool = False
     is_unrepeatable: bool = False
+    progress: JobProgress | None = None
 
 
 class Assignment(Claim, frozen=True):
@@ -197,18 +208,23 @@ class Outcome(Claim, frozen=True, omit_defaults=True):
     headers: dict[str, str] = {}
 
 
-class Exchanged(Result, frozen=True):
-    """New jobs, and the reported claims that the worker no longer has. All other outcomes are recorded."""
+class Exchanged(Result, frozen=True, omit_defaults=True):
+    """New jobs, and the reported claims that the worker no longer has. All other outcomes are recorded.
+
+    `cancelled` repeats those of the `lost` claims whose jobs are cancelled. A worker may go on listing such a claim
+    while its handler cleans up, to report its progress.
+    """
 
     jobs: list[Assignment]
     lost: list[Claim]
+    cancelled: list[Claim] = []
 
 
 class JobSummary(Result, frozen=True):
     """A job that has been in its state from `since`, and has used `attempt` of its `attempts`.
 
     `due` is when a delayed job becomes ready. `error` is that of the last attempt; in a job that is done, it says why
-    the result was not kept.
+    the result was not kept. Only a running or cancelled job has a `progress`, which is not stored.
     """
 
     queue: str
@@ -223,6 +239,7 @@ class JobSummary(Result, frozen=True):
     worker: str | None
     error: JobError | None
     priority: int = 0
+    progress: JobProgress | None = None
 
 
 class JobDetails(JobSummary, frozen=True, kw_only=True):
@@ -305,12 +322,13 @@ class QueueStats(Result, frozen=True):
     topics: Maybe[list[str]] = msgspec.UNSET
     paused: Maybe[bool] = msgspec.UNSET
     expiring: int = 0
+    cancelled: int = 0
 
 
 class Stats(Result, frozen=True):
     """The queues that have jobs, workers, subscriptions or a pause. While the cluster is `held`, no job starts.
 
-    `bytes` is what the unfinished jobs take of their share, `limit_bytes`. The done jobs have a share of their own.
+    `bytes` is what the unfinished jobs take of their share, `limit_bytes`. Done and cancelled jobs have another.
     """
 
     queues: list[QueueStats]
@@ -417,10 +435,16 @@ class QueueMethods(Protocol):
         """
 
     async def job(self, *, queue: str, id: str, wait: float = ...) -> JobDetails:
-        """Wait up to `wait` seconds for a job to be done or failed, then return it in any state. Raises JobNotFound."""
+        """Wait up to `wait` seconds for a job to end, then return it in any state.
+
+        Raises JobNotFound, also for a cancelled job, which has no data. The detail `state` is then "cancelled".
+        """
+
+    async def summary(self, *, queue: str, id: str) -> JobSummary:
+        """Return a job in any state, without its data. Raises JobNotFound."""
 
     async def statuses(self, *, queue: str, ids: list[str], wait: float = ...) -> list[JobStatus]:
-        """Wait up to `wait` seconds until one of these jobs is done, has failed or is gone, and return those that are.
+        """Wait up to `wait` seconds until one of these jobs has ended or is gone, and return those that are.
 
         Without `wait`, return the jobs in any state. Either way, the response has at most the first 16.
         """
@@ -446,6 +470,13 @@ class QueueMethods(Protocol):
 
         Without `id`, retry the oldest failed jobs, or with `failing` the delayed ones that keep failing. Raises
         JobNotFound or Refused.
+        """
+
+    async def cancel(self, *, queue: str, id: str) -> bool:
+        """Cancel a job that waits or runs, and return False if it has ended already. Raises JobNotFound.
+
+        The job is kept as long as a done one, but does not keep its id from a put. It is removed instead if a node has
+        an older release, or if the results' share has no room for it.
         """
 
     async def remove(

@@ -16,12 +16,22 @@ from typing import Any, NamedTuple
 import covey
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.components.client.queues.bodies import INVALID_BODY
-from covey.components.interfaces.queue import RENEW_SECONDS, Assignment, Exchanged, JobDetails, JobKey, JobStatus, Stats
+from covey.components.interfaces.queue import (
+    ENDED_STATES,
+    RENEW_SECONDS,
+    Assignment,
+    Exchanged,
+    JobDetails,
+    JobKey,
+    JobStatus,
+    JobSummary,
+    Stats,
+)
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs
 from .follower import Follower
-from .jobs import NO_DATA, Holder, QueuedJob
+from .jobs import NO_DATA, Cancelled, Holder, QueuedJob
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
@@ -148,7 +158,7 @@ class Dispatcher:
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], exchange.assigned)
         found = [(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
-        return Exchanged(await self._add_bodies(report, found), response.lost)
+        return Exchanged(await self._add_bodies(report, found), response.lost, response.cancelled)
 
     async def _add_bodies(self, report: dict[str, Any], found: list[tuple[Assignment, bytes]]) -> list[Assignment]:
         """Return the new jobs of an exchange, each with its packed data. One whose body is invalid fails instead."""
@@ -171,9 +181,27 @@ class Dispatcher:
         while True:
             recall = partial(self.done_jobs.recall_keys, [key])
             job = await self.execute(lambda machine: machine.find(*key), prepare=recall)
+            if isinstance(job, Cancelled):  # A client of 0.10.0 would wait for this job for ever.
+                raise covey.JobNotFound(f"the job {key[1]!r} of the queue {key[0]!r} was cancelled", state=job.state)
             data = await _reading(self._bodies.read(key, job))
             if job.data or self._is_current(key, job):
                 return describe(job, key, data or NO_DATA)
+
+    async def summarize(self, key: JobKey) -> JobSummary:
+        """Return a job without its data. Raises JobNotFound."""
+        await self._wait_for_jobs(key[0], [key], seconds=0.0)
+        recall = partial(self.done_jobs.recall_keys, [key])
+        return await self.execute(lambda machine: machine.find(*key).summarize(key), prepare=recall)
+
+    async def cancel(self, key: JobKey) -> bool:
+        """Apply `QueueMachine.cancel`."""
+        try:
+            await self.require_newest_format("keeping a cancelled job")
+            may_keep = True
+        except covey.Refused:  # A node of 0.10.0 may become the dispatcher.
+            may_keep = False
+        recall = partial(self.done_jobs.recall_keys, [key])
+        return await self.query(lambda machine: machine.cancel(key, may_keep), ("cancel", key[0]), recall)
 
     async def read_statuses(self, name: str, ids: Sequence[str], seconds: float) -> list[JobStatus]:
         """Return the first of these jobs that finish or are gone within `seconds`. With 0, return them in any state."""
@@ -186,7 +214,7 @@ class Dispatcher:
         jobs = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
         statuses = [build_status(job_id, job) for (_, job_id), job in zip(keys, jobs, strict=True)]
         # A job may have been retried, or added again, since it ended.
-        return [status for status in statuses if not seconds or status.state in (None, "done", "failed")]
+        return [status for status in statuses if not seconds or status.state in (None, *ENDED_STATES)]
 
     async def stats(self) -> Stats:
         """Count the jobs and workers of each queue."""
@@ -263,7 +291,7 @@ class Dispatcher:
     async def _wait_for_jobs(self, name: str, keys: list[JobKey], seconds: float) -> list[JobKey]:
         """Wait up to `seconds` until one of a queue's jobs is finished or gone, and return all that are."""
         await self._loader.wait_for(name)
-        if not all(key in self._table.jobs for key in keys):  # Its put may be more recent than the table.
+        if any(isinstance(self._table.jobs.get(key), Cancelled | None) for key in keys):  # A put may be on its way.
             await _reading(self._follower.catch_up())
         return await self._polls.wait(keys, 0.0 if self._has_ended else seconds)
 
@@ -300,7 +328,9 @@ class Dispatcher:
     def _is_current(self, key: JobKey, job: QueuedJob) -> bool:
         """Whether a job is still unfinished, and so has had its key all along."""
         current = self._table.jobs.get(key)
-        return current is not None and current.spec.number == job.spec.number and current.state != "done"
+        if current is None or current.state in ("done", "cancelled"):
+            return False
+        return current.spec.number == job.spec.number
 
     # --- the term ---
 

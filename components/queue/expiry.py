@@ -39,13 +39,14 @@ class Expiry:
         return self._table.queues[name].by_state["delayed"].first(count, max_rank=self._table.now)
 
     def _find_expired(self, name: str, count: int) -> list[str]:
-        """Return the ids of a queue's expired jobs in memory: up to `count` failed ones, and as many done ones."""
+        """Return the ids of a queue's expired jobs in memory: up to `count` each of failed, done and cancelled."""
         queue = self._table.queues[name]
         share = self._table.usage.jobs
         is_crowded = share.total > share.limit * CROWDED_FRACTION
         expired = queue.expiring.first(count, max_rank=self._compute_horizon(is_crowded))
-        if queue.by_state["done"]:
-            expired += queue.by_state["done"].first(count, max_rank=self._compute_done_horizon(name))
+        for ranking in (queue.by_state["done"], queue.by_state["cancelled"]):
+            if ranking:
+                expired += ranking.first(count, max_rank=self._compute_done_horizon(name))
         return expired
 
     def _compute_horizon(self, is_crowded: bool) -> float:

@@ -21,6 +21,7 @@ UPGRADE_KEY = QUEUES_PREFIX + "upgraded"
 JOBS_PREFIX = QUEUES_PREFIX + "jobs/"
 STATES_PREFIX = QUEUES_PREFIX + "states/"
 DONE_PREFIX = QUEUES_PREFIX + "done/"
+CANCELLED_PREFIX = QUEUES_PREFIX + "cancelled/"
 BODIES_PREFIX = QUEUES_PREFIX + "bodies/"
 _DONE_SUFFIX = "/result"  # No done job's key is then a prefix of another, so one listing can look up several.
 
@@ -47,7 +48,7 @@ def read_format(fence_value: object) -> int:
 
 
 def format_key(key: tuple[str, str], prefix: str = JOBS_PREFIX) -> str:
-    """Return the registry key of a job, of its state, or of the done job."""
+    """Return the registry key of a job, of its state, or of the done or cancelled job."""
     queue, job_id = key
     suffix = _DONE_SUFFIX if prefix == DONE_PREFIX else ""
     return f"{prefix}{queue}/{job_id.replace('%', '%25').replace('/', '%2F')}{suffix}"
@@ -84,11 +85,15 @@ class Share(msgspec.Struct):
 
 
 class JobUsage(msgspec.Struct):
-    """The shares of unfinished jobs, of those among them that are plain events, and of done jobs."""
+    """The shares of unfinished jobs, of those among them that are plain events, and of done jobs.
+
+    The bytes of cancelled jobs count among the `results`. Their keys count only in `cancelled`, which has no limit.
+    """
 
     jobs: Share = msgspec.field(default_factory=Share)
     plain_events: Share = msgspec.field(default_factory=Share)
     results: Share = msgspec.field(default_factory=Share)
+    cancelled: Share = msgspec.field(default_factory=Share)
 
     @property
     def queues(self) -> set[str]:
@@ -113,5 +118,8 @@ class JobUsage(msgspec.Struct):
             self.share_of(registry_key).add(registry_key.split("/")[3], size, keys if is_job else 0)
         elif registry_key.startswith(DONE_PREFIX):
             self.results.add(registry_key.split("/")[3], size, keys)
+        elif registry_key.startswith(CANCELLED_PREFIX):
+            self.results.add(registry_key.split("/")[3], size)
+            self.cancelled.add(registry_key.split("/")[3], size, keys)
         elif registry_key.startswith(BODIES_PREFIX):
             self.jobs.add("", size)

@@ -5,7 +5,8 @@
        |          +- Failed +   |
        +------------------------+
 
-A ready job that starts early is `Offered` before it is `Running`.
+A ready job that starts early is `Offered` before it is `Running`. A delayed, ready or running job can become
+`Cancelled`, and then expires like a done one.
 
 Jobs are immutable: a change replaces the job in the table. `records.py` converts them to and from what is stored.
 """
@@ -23,6 +24,7 @@ from covey.components.interfaces.queue import (
     JobDefaults,
     JobError,
     JobKey,
+    JobProgress,
     JobSummary,
     State,
 )
@@ -209,6 +211,7 @@ class QueuedJob(Struct, frozen=True, gc=False):
             worker=self.latest_holder.worker if self.latest_holder else None,
             error=error and replace(error, traceback=UNSET),
             priority=self.spec.priority,
+            progress=self.progress if isinstance(self, Running | Cancelled) else None,
         )
 
 
@@ -238,6 +241,12 @@ class Runnable(QueuedJob, frozen=True):
     def to_failed(self, history: History, expires: bool) -> Failed:
         """Return the job failed for good."""
         return Failed(self.spec, history, self.since, self.body, expires)
+
+    def to_cancelled(self) -> Cancelled:
+        """Return the job without its body, and with only as much of its history as a list shows."""
+        error = self.history.error
+        history = History(self.history.attempt, error and replace(error, traceback=UNSET), self.latest_holder)
+        return Cancelled(self.spec, history, self.since, self.progress if isinstance(self, Running) else None)
 
     def to_running(self, holder: Holder, attempt: int, defaults: JobDefaults | None = None) -> Running:
         """Return the job in the attempt with this number. `defaults` are those of the holder's worker."""
@@ -274,10 +283,11 @@ class Delayed(Runnable, frozen=True):
 
 
 class Running(Runnable, frozen=True):
-    """The job was handed to a worker, which has not reported an outcome yet."""
+    """The job was handed to a worker, which has not reported an outcome yet. Its `progress` is only in memory."""
 
     state = "running"
     holder: Holder
+    progress: JobProgress | None = None
 
     @property
     def latest_holder(self) -> Holder:
@@ -347,6 +357,25 @@ class Done(QueuedJob, frozen=True):
     def rank(self) -> tuple[float, ...]:
         """The job that expires next comes first."""
         return self.since, self.spec.number
+
+
+class Cancelled(QueuedJob, frozen=True):
+    """The job will not run again. Its latest holder may still report `progress`, which is only in memory.
+
+    It is stored under a key of its own, so a put can add a new job with its id at any time. That one replaces it.
+    """
+
+    state = "cancelled"
+    progress: JobProgress | None = None
+
+    @property
+    def rank(self) -> tuple[float, ...]:
+        """The job that expires next comes first."""
+        return self.since, self.spec.number
+
+    def has_claim(self, worker: str, reported: Claim) -> bool:
+        """Return False, because the cancellation has ended every claim."""
+        return False
 
 
 class Undecodable(QueuedJob, frozen=True):

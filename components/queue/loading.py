@@ -14,10 +14,10 @@ from covey.components.interfaces.queue import JobKey
 from msgspec.structs import replace
 
 from .bodies import Bodies
-from .job_keys import JOBS_PREFIX, STATES_PREFIX
-from .jobs import Delayed, Done, QueuedJob, Ready, Runnable, Undecodable
+from .job_keys import CANCELLED_PREFIX, JOBS_PREFIX, STATES_PREFIX
+from .jobs import Cancelled, Delayed, Done, QueuedJob, Ready, Runnable, Undecodable
 from .offers import Offers
-from .records import NUMBERS_PER_REVISION, apply_state, decode_job, is_state
+from .records import NUMBERS_PER_REVISION, apply_state, decode_cancelled, decode_job, is_state
 from .storage import JobEntry, Storage
 from .table import JobTable
 from .transactions import Changes
@@ -99,7 +99,8 @@ class Loader:
     def add_new(self, entries: list[JobEntry]) -> None:
         """Add the jobs that puts have created. The dispatcher's own writes are in the table already."""
         for entry in entries:
-            if not is_state(entry.value) and entry.key not in self._table.jobs:
+            has_free_id = isinstance(self._table.jobs.get(entry.key), Cancelled | None)
+            if has_free_id and not is_state(entry.value):
                 job = decode_job(entry.value, entry.revision, self._table.now)
                 spec = replace(job.spec, created=self._table.now)  # The put has the time of its caller's node.
                 self._add_put(entry.key, replace(job, spec=spec, since=self._table.now))
@@ -113,7 +114,10 @@ class Loader:
                 self._table.jobs[key] = self._without_body(key, job)
 
     async def _list(self, name: str) -> None:
-        """Add a queue's unfinished jobs from before the takeover to the table, and begin to serve the queue."""
+        """Add a queue's jobs from before the takeover, except the done ones, and begin to serve the queue."""
+        async for page in self._storage.read_pages(CANCELLED_PREFIX, name):
+            for entry in page:
+                self._table.load_cancelled(entry.key, decode_cancelled(entry.value))
         states = {
             entry.key: entry.value async for page in self._storage.read_pages(STATES_PREFIX, name) for entry in page
         }

@@ -47,6 +47,7 @@ from .jobs import (
     NO_HISTORY,
     OVERHEAD_BYTES,
     Body,
+    Cancelled,
     Delayed,
     Failed,
     History,
@@ -121,7 +122,7 @@ class QueueMachine:
         queues = self.table.subscriptions.find_queues(event.topic)
         if not queues:
             return Delivery(Published(event.job_id, created=False, queues=[], no_subscriber=True))
-        lacking = [queue for queue in queues if (queue, event.job_id) not in self.table.jobs]
+        lacking = [each for each in queues if isinstance(self.table.jobs.get((each, event.job_id)), Cancelled | None)]
         job = self._build_job(event)
         size = job.count_bytes(("", event.job_id))  # This leaves out the queue's name, which differs.
         full_queues = self.limits.list_full_queues(lacking, size)
@@ -197,9 +198,10 @@ class QueueMachine:
                 self.table.owners.renew(name, owner, self.table.uptime)
         lease.defaults = defaults
         lost = self._apply_report(queue, worker, running, outcomes)
+        cancelled = [claim for claim in lost if self._is_cancelled(queue, worker, claim)]
         if leaving or not self.can_hand_out(queue):
-            return Exchanged([], lost)
-        return Exchanged(hand_out(self.table, queue, Holder(worker, sequence), take, defaults), lost)
+            return Exchanged([], lost, cancelled)
+        return Exchanged(hand_out(self.table, queue, Holder(worker, sequence), take, defaults), lost, cancelled)
 
     def _check_takeovers(self, queues: Sequence[str], owner: str) -> None:
         """Raise Refused unless `owner` has or may take each of these queues."""
@@ -229,7 +231,24 @@ class QueueMachine:
                 self.table.mark_unrepeatable((queue, claim.id))
         lease.prefetched = frozenset(claim.id for claim in staged if claim.is_prefetched)
         lease.is_shared = len(lease.job_ids) > 1
+        self._note_progress(queue, worker, running)
         return lost
+
+    def _note_progress(self, queue: str, worker: str, claims: Sequence[Claim]) -> None:
+        """Note the progress of the jobs that a worker runs, or that it ran when they were cancelled."""
+        for claim in claims:
+            if not isinstance(claim, HeldClaim) or claim.progress is None:
+                continue
+            if self._is_running(queue, worker, claim) or self._is_cancelled(queue, worker, claim):
+                self.table.note_progress((queue, claim.id), claim.progress)
+
+    def _is_cancelled(self, queue: str, worker: str, claim: Claim) -> bool:
+        """Return whether a job is cancelled, and was last held under the claim that a worker reports."""
+        job = self.table.jobs.get((queue, claim.id))
+        if not isinstance(job, Cancelled) or job.latest_holder is None:
+            return False
+        # The claim of a job that has started under an offer exceeds its holder's.
+        return job.latest_holder.worker == worker and job.latest_holder.claim <= claim.claim
 
     def _is_running(self, queue: str, worker: str, claim: Claim) -> bool:
         """Return whether a job is running under the claim that a worker reports."""
@@ -357,6 +376,24 @@ class QueueMachine:
             hint = "only a job that has failed, or is delayed after an error, can be retried"
             raise covey.Refused(f"the job {job_id!r} is {job.state}", hint)
         return job
+
+    def cancel(self, key: JobKey, may_keep: bool = True) -> bool:
+        """Cancel a job, and return False if it has ended already. Raises JobNotFound.
+
+        The job is kept in the results' share. It is removed if that has no room, or without `may_keep`.
+        """
+        queue, job_id = key
+        self.find(queue, job_id)
+        if not self.is_pending(key):
+            return False
+        job = self.table.get_runnable(key).to_cancelled()
+        share = self.table.usage.results
+        if may_keep and self.limits.has_room(share, queue, job.count_bytes(key)):
+            share.add(queue, job.count_bytes(key))
+            self.table.move(key, job)
+        else:
+            self.table.delete(key)
+        return True
 
     def remove(self, queue: str, job_id: str | None, state: State | None, cutoff: Cutoff | None = None) -> Changed:
         """Remove one job, or else the oldest in a state or in any."""

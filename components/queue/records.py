@@ -24,6 +24,7 @@ from .jobs import (
     NO_HISTORY,
     OPTIONS,
     Body,
+    Cancelled,
     Delayed,
     Done,
     Failed,
@@ -178,12 +179,20 @@ def _build_job(stored: StoredState) -> QueuedJob:
             return Failed(spec, history, stored.since, body, stored.expires)
         case "done":
             return Done(spec, history, stored.since, stored.data)
+        case "cancelled":
+            return Cancelled(spec, history, stored.since)
 
 
 def decode_done(value: object) -> Done:
     """Return the job under the key of a done job. If it cannot be decoded, it has an error and no result."""
     job = decode_state(value)
     return job if isinstance(job, Done) else Done(job.spec, job.history, job.since, NO_DATA)
+
+
+def decode_cancelled(value: object) -> Cancelled:
+    """Return the job under the key of a cancelled job. If it cannot be decoded, it expires at once."""
+    job = decode_state(value)
+    return Cancelled(job.spec, job.history, job.since)
 
 
 def decode_job(value: object, revision: int, now: float) -> QueuedJob:

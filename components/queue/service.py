@@ -27,6 +27,7 @@ from covey.components.interfaces.queue import (
     JobIds,
     JobList,
     JobStatus,
+    JobSummary,
     NewEvent,
     NewEvents,
     NewJob,
@@ -274,7 +275,7 @@ class QueueService:
 
     @covey.verb(covey.Role.LOOK, long_poll=True, read_only=True)
     async def job(self, request: covey.Request, *, queue: QueueName, id: Identifier, wait: Seconds = 0.0) -> JobDetails:
-        """Wait up to `wait` seconds for a job to be done or failed, then return the job in any state."""
+        """Wait up to `wait` seconds for a job to end, then return the job in any state but "cancelled"."""
         await self._require_read_grant(request, queue)
 
         async def poll(dispatcher: Dispatcher) -> JobDetails:
@@ -286,6 +287,17 @@ class QueueService:
         if wait:  # The grant may have been withdrawn meanwhile.
             await self._require_read_grant(request, queue)
         return job
+
+    @covey.verb(covey.Role.LOOK, read_only=True)
+    async def summary(self, request: covey.Request, *, queue: QueueName, id: Identifier) -> JobSummary:
+        """Return a job in any state, without its data."""
+        await self._require_read_grant(request, queue)
+        if not await self._router.is_in_use():
+            raise covey.JobNotFound("this cluster has no jobs")
+        arguments = {"queue": queue, "id": id}
+        return await self._router.route(
+            request, "summary", arguments, JobSummary, lambda dispatcher: dispatcher.summarize((queue, id))
+        )
 
     @covey.verb(covey.Role.LOOK, long_poll=True, read_only=True)
     async def statuses(
@@ -372,6 +384,17 @@ class QueueService:
         size = 0 if id else BULK_CHANGE_BYTES
         return await self._execute(
             request, "retry", target, Changed, lambda machine: machine.retry(queue, id, cutoff, failing), recall, size
+        )
+
+    @covey.verb(covey.Role.LOOK, routine="never")
+    async def cancel(self, request: covey.Request, *, queue: QueueName, id: Identifier) -> bool:
+        """Cancel a job that waits or runs, and return False if it has ended already."""
+        await self._require_grant(request, queue)
+        if not await self._router.is_in_use():
+            raise covey.JobNotFound("this cluster has no jobs")
+        arguments = {"queue": queue, "id": id}
+        return await self._router.route(
+            request, "cancel", arguments, bool, lambda dispatcher: dispatcher.cancel((queue, id))
         )
 
     @covey.verb(covey.Role.LOOK, routine="never")

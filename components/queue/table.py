@@ -10,12 +10,20 @@ from collections import Counter, defaultdict
 from collections.abc import KeysView
 from dataclasses import dataclass, field
 
-from covey.components.interfaces.queue import LEASE_SECONDS, STATES, TIMEOUT_GRACE_SECONDS, JobDefaults, JobKey, State
+from covey.components.interfaces.queue import (
+    LEASE_SECONDS,
+    STATES,
+    TIMEOUT_GRACE_SECONDS,
+    JobDefaults,
+    JobKey,
+    JobProgress,
+    State,
+)
 from msgspec.structs import replace
 
 from .applications import Applications
 from .job_keys import JobUsage
-from .jobs import OVERHEAD_BYTES, Done, Failed, QueuedJob, Runnable, Running
+from .jobs import OVERHEAD_BYTES, Cancelled, Done, Failed, QueuedJob, Runnable, Running
 from .notes import Notes
 from .owners import Owners
 from .ranking import Ranking
@@ -69,9 +77,9 @@ class Queue:
     """The failed jobs that expire, by the time of their failure."""
     workers: dict[str, Lease] = field(default_factory=dict)
     is_listed: bool = True
-    """Whether a new dispatcher has read all of its unfinished jobs."""
+    """Whether a new dispatcher has read all of its unfinished and cancelled jobs."""
     unlisted: int = 0
-    """How many of its stored jobs a new dispatcher has yet to read."""
+    """How many of its unfinished jobs a new dispatcher has yet to read."""
     done_count: int = 0
     """Its done jobs, of which `by_state` has only those that are in memory."""
     oldest_done: float = -math.inf
@@ -91,8 +99,8 @@ class Queue:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the queue has no workers, and all its jobs are done."""
-        return not self.workers and not any(self.count(state) for state in STATES if state != "done")
+        """Whether the queue has no workers, and all its jobs are done or cancelled."""
+        return not self.workers and not any(self.count(state) for state in STATES if state not in ("done", "cancelled"))
 
     @property
     def has_jobs(self) -> bool:
@@ -138,6 +146,7 @@ class JobTable:
         self.changed_bytes = 0
         """The size of all jobs that were ever changed, as a measure of the work that they have caused."""
         self.changes: dict[JobKey, QueuedJob | None] = {}
+        self._cancelled_changes: dict[JobKey, Cancelled | None] = {}
         self.changed_queues: set[str] = set()
         """The queues with a job or an offer that has yet to be stored."""
         self.released_bodies: set[str] = set()
@@ -157,8 +166,9 @@ class JobTable:
             unused = sorted(name for name in self.released_bodies if name not in self._body_users)
             self.released_bodies.clear()
         notes = {(each.kind, name): text for each in self.notes for name, text in each.take_changes().items()}
-        changes = Changes(self.changes, notes, self.subscriptions.take_changes(), unused)
+        changes = Changes(self.changes, notes, self.subscriptions.take_changes(), unused, self._cancelled_changes)
         self.changes = {}
+        self._cancelled_changes = {}
         self.changed_queues = set()
         return changes
 
@@ -167,19 +177,29 @@ class JobTable:
         return self.queues[name]
 
     def load_usage(self, usage: JobUsage) -> None:
-        """Create the queues that the registry has counted. One with unfinished jobs waits for them to be listed."""
+        """Create the queues that the registry has counted. Unless all its jobs are done, one waits for a listing."""
         self.usage = usage
         for name in usage.queues:
             unlisted = usage.jobs.keys.get(name, 0) + usage.plain_events.keys.get(name, 0)
             done_count = usage.results.keys.get(name, 0)
-            self.queues[name] = Queue(is_listed=not unlisted, unlisted=unlisted, done_count=done_count)
+            is_listed = not unlisted and name not in usage.cancelled.keys
+            self.queues[name] = Queue(is_listed=is_listed, unlisted=unlisted, done_count=done_count)
 
     def load_stored(self, key: JobKey, job: QueuedJob) -> None:
-        """Add a job that was read from its key in the registry. That is no change to store."""
+        """Add a job that was read from its key in the registry. It replaces a cancelled one with its id."""
+        if isinstance(self.jobs.get(key), Cancelled):
+            self._unindex(key)
         self._index(key, job)
         if isinstance(job, Done):
             self.queues[key[0]].done_count += 1
         self.changed_bytes += OVERHEAD_BYTES
+
+    def load_cancelled(self, key: JobKey, job: Cancelled) -> None:
+        """Add a cancelled job that was read from the registry, or delete it if a put has replaced it."""
+        if key not in self.jobs:
+            self._index(key, job)
+        elif not isinstance(self.jobs[key], Cancelled):
+            self._cancelled_changes[key] = None
 
     def finish_listing(self, name: str) -> None:
         """Begin to serve a queue. Its workers could not reach it so far, so their leases and timeouts start again."""
@@ -247,6 +267,9 @@ class JobTable:
                 queue.expiring.remove(job_id)
             case Done():
                 self._done_in_memory.remove(key)
+            case Cancelled():
+                self._cancelled_changes[key] = None
+                self.changed_bytes += OVERHEAD_BYTES
         return job
 
     def _release_body(self, name: str) -> None:
@@ -305,15 +328,25 @@ class JobTable:
             self.jobs[key] = replace(job, history=replace(job.history, is_unrepeatable=True))
             self.mark_changed(key)
 
+    def note_progress(self, key: JobKey, progress: JobProgress) -> None:
+        """Replace the progress of a running or cancelled job. That is no change to store."""
+        self.jobs[key] = replace(self.jobs[key], progress=progress)
+
     def delete(self, key: JobKey) -> None:
         """Remove a job. The next commit deletes its keys."""
-        if isinstance(self._unindex(key), Done):
+        job = self._unindex(key)
+        if isinstance(job, Done):
             self.queues[key[0]].done_count -= 1
-        self.mark_changed(key)
+        if not isinstance(job, Cancelled):  # The other keys of a cancelled job may belong to a new one.
+            self.mark_changed(key)
 
     def mark_changed(self, key: JobKey) -> None:
         """Have the next commit store a job as it is now, or delete it if it is gone."""
         job = self.jobs.get(key)
-        self.changes[key] = job
+        if isinstance(job, Cancelled):
+            self._cancelled_changes[key] = job
+            self.changes[key] = None
+        else:
+            self.changes[key] = job
         self.changed_queues.add(key[0])
         self.changed_bytes += job.count_bytes(key) if job else OVERHEAD_BYTES

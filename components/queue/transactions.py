@@ -10,8 +10,8 @@ import covey
 import msgspec
 from covey.components.interfaces.queue import PREFIX, JobKey
 
-from .job_keys import BODIES_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
-from .jobs import Done, QueuedJob, Runnable
+from .job_keys import BODIES_PREFIX, CANCELLED_PREFIX, DONE_PREFIX, JOBS_PREFIX, STATES_PREFIX, format_key
+from .jobs import Cancelled, Done, QueuedJob, Runnable
 from .records import Subscription, encode_shared, encode_state
 
 Operation = dict[str, object]
@@ -25,12 +25,17 @@ MAX_KEY_BYTES = 512
 
 
 class Changes(NamedTuple):
-    """What a commit stores. None deletes a job or a note. The notes are by kind and name."""
+    """What a commit stores. None deletes a job or a note. The notes are by kind and name.
+
+    A job that is cancelled is deleted in `jobs`, and stored in `cancelled`. Its later deletion is only in `cancelled`,
+    because a put may have created the job's other keys again.
+    """
 
     jobs: Mapping[JobKey, QueuedJob | None] = {}
     notes: Mapping[tuple[str, str], str | None] = {}
     subscriptions: Mapping[Subscription, bool] = {}
     unused_bodies: Collection[str] = ()
+    cancelled: Mapping[JobKey, Cancelled | None] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -95,7 +100,10 @@ def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
         yield [_Step([put(BODIES_PREFIX + name, encode_shared(data))], len(data) * 4 // 3)]
     # The jobs of an event are adjacent, and share its id.
     for _, keys in groupby(changes.jobs, key=lambda key: key[1]):
-        yield [_store_job(key, changes.jobs[key]) for key in keys]
+        yield [_store_with_cancelled(key, changes) for key in keys]
+    for key, job in changes.cancelled.items():
+        if key not in changes.jobs:
+            yield [_store_cancelled(key, job)]
     for (kind, name), text in changes.notes.items():
         key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"  # A name may not fit into a key.
         yield [_Step([put(key, None if text is None else [name, text])])]
@@ -103,6 +111,23 @@ def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
         yield [_Step([put(format_subscription_key(*subscription), {} if exists else None)])]
     for name in changes.unused_bodies:
         yield [_Step([put(BODIES_PREFIX + name, None)])]
+
+
+def _store_with_cancelled(key: JobKey, changes: Changes) -> _Step:
+    """Return the writes for a changed job, together with those for the cancelled one that it becomes or replaces."""
+    step = _store_job(key, changes.jobs[key])
+    if key not in changes.cancelled:
+        return step
+    other = _store_cancelled(key, changes.cancelled[key])
+    return _Step(step.operations + other.operations, step.size + other.size)
+
+
+def _store_cancelled(key: JobKey, job: Cancelled | None) -> _Step:
+    """Return the write that stores a cancelled job, or that deletes it if it is None."""
+    name = format_key(key, CANCELLED_PREFIX)
+    if job is None:
+        return _Step([put(name, None)])
+    return _Step([put(name, encode_state(job))], job.count_bytes(key))
 
 
 def _store_job(key: JobKey, job: QueuedJob | None) -> _Step:

@@ -53,10 +53,12 @@ def _queues() -> dict[str, Arguments]:
     ids = ("ready", "done", "failed")
     event = {"topic": DURABLE_TOPIC, "id": "new"}
     methods = {
+        "cancel": each(queue=QUEUE, id="failed"),
         "disown": each(queue=QUEUE),
         "exchange": each(queue=queues, worker="reader", sequence=1, take=10),
         "job": each(queue=queues, id=ids),
         "statuses": each(queue=queues, ids=tuple([job_id] for job_id in ids)),
+        "summary": each(queue=queues, id=(*ids, "running")),
         "jobs": each(queue=queues, state=(None, "failed")) + each(queue=QUEUE, failing=True),
         "pause": each(queue=QUEUE, paused=False),
         "publish": [event, {"topic": OWN_TOPIC, "id": "new"}],
