@@ -47,6 +47,12 @@ MAX_RETAINED_EVENTS = 10_000
 MAX_RETAINED_BYTES = 32 * 1024 * 1024
 """Maximum total size of retained events."""
 
+SMALL_EVENT_BYTES = 1024
+"""Retained events up to this size are equals. Of the larger ones, the largest are given up first."""
+
+DISCONNECTED = "disconnected"
+"""The `key` of a retained event whose publisher has disconnected."""
+
 
 class Kind(enum.IntEnum):
     """The message type. `CONTROL` messages are addressed to a broker or come from one."""
@@ -100,7 +106,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `run` is when the numbering began, and `at` when the event was first published (0: now), both in
     microseconds since the epoch. `welcome` marks a retained event, of which only the last item counts. `lost` counts
     the events that this subscriber missed just before, and `earlier` the known events of previous runs. An event with a
-    `destination` is for that client only.
+    `destination` is for that client only. A retained event's `key` is `DISCONNECTED` if its publisher is gone.
 
     Mixed batches, whose items differ in kind, topic, cluster or timeout: `abouts` lists the distinct combinations, and
     `which` holds each item's index into that list. Then `topic` is `service.*`, `kind` is ERROR if any item is,
@@ -354,10 +360,14 @@ class Lookback(msgspec.Struct, frozen=True):
 
 
 class Subscribed(Subscribe, frozen=True, kw_only=True):
-    """The body of `SUBSCRIBED` for a subscriber that accepts `TALLY`, which counts its events from `tally`."""
+    """The body of `SUBSCRIBED` for a subscriber that accepts `TALLY`, which counts its events from `tally`.
+
+    `clock` is the time at which another node has confirmed, in Unix microseconds on its clock (0: unknown).
+    """
 
     tally: Tally
     lookback: Lookback | None = None
+    clock: _Counter = 0
 
 
 class Resolve(msgspec.Struct, frozen=True):
@@ -421,6 +431,11 @@ GRANTS_TOPIC = "bus.grants"
 
 CUT_TOPIC = "bus.cut"
 """`{out, into}`: the hosts to and from which a lab node blocks traffic."""
+
+
+def size_class(size: int) -> int:
+    """Return a number that grows each time that a retained event's size doubles. Within a class, age decides."""
+    return (size // SMALL_EVENT_BYTES).bit_length()
 
 
 def topic_matches(pattern: str, topic: str) -> bool:

@@ -16,7 +16,15 @@ import msgspec
 from covey.bus import codec
 from covey.bus.codec import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from covey.bus.headers import decoded_size
-from covey.bus.messages import MAX_NAME_LENGTH, MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, ItemVariant, Kind
+from covey.bus.messages import (
+    MAX_NAME_LENGTH,
+    MAX_RETAINED_BYTES,
+    MAX_RETAINED_EVENTS,
+    Envelope,
+    ItemVariant,
+    Kind,
+    size_class,
+)
 from covey.bus.rpc.header_context import NO_HEADERS
 from covey.bus.transport.inproc import Pipe
 from covey.bus.transport.ipc import IpcConnection
@@ -39,6 +47,9 @@ MAX_TOPICS = 10_000
 
 MAX_OPEN_BATCHES = 500
 """Open batches. Beyond this, all are sent at once."""
+
+RETAINED_FILL_AFTER_EVICTION = 0.95
+"""The fraction of `MAX_RETAINED_BYTES` that an eviction leaves in use. It sorts all events, so it must be rare."""
 
 IDLE_AFTER_SINGLES = 4
 """Consecutive batches of one item that show that the load has ended. Fewer also occur under load."""
@@ -439,8 +450,20 @@ class Outbox:
         )
         self._retained[topic] = envelope, item
         self._retained_bytes += _retained_size(envelope, item) - (_retained_size(*previous) if previous else 0)
-        while self._retained_bytes > MAX_RETAINED_BYTES or len(self._retained) > MAX_RETAINED_EVENTS:
-            self._retained_bytes -= _retained_size(*self._retained.pop(next(iter(self._retained))))
+        if len(self._retained) > MAX_RETAINED_EVENTS:
+            self._evict_retained(next(iter(self._retained)))
+        if self._retained_bytes > MAX_RETAINED_BYTES:
+            self._evict_largest_retained()
+
+    def _evict_largest_retained(self) -> None:
+        classes = {topic: size_class(_retained_size(*event)) for topic, event in self._retained.items()}
+        for topic in sorted(classes, key=classes.__getitem__, reverse=True):
+            if self._retained_bytes <= MAX_RETAINED_BYTES * RETAINED_FILL_AFTER_EVICTION:
+                break
+            self._evict_retained(topic)
+
+    def _evict_retained(self, topic: str) -> None:
+        self._retained_bytes -= _retained_size(*self._retained.pop(topic))
 
     def _send(self, batch: Batch) -> None:
         self._singles_in_a_row = self._singles_in_a_row + 1 if len(batch.items) == 1 else 0

@@ -46,6 +46,7 @@ from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CoveyError, Malformed, Timeout, UnknownNode, UsageError, WrongCluster
 
 from .losses import NodeLosses
+from .retained_order import RetainedOrder
 
 log = logging.getLogger(__name__)
 
@@ -268,6 +269,8 @@ class Receiver:
         """For a subscription to all nodes, the nodes that it covers besides the local one."""
         self._unconfirmed_peers: set[int] = set()
         self._peers_confirmed = asyncio.Event()
+        self._order = RetainedOrder()
+        self._awaits_retained = False  # Whether the first read must wait for the retained events of several nodes.
         self._owner = owner
         self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
         self._unchecked: deque[Event] = deque()  # With middleware, they wait here instead.
@@ -350,6 +353,9 @@ class Receiver:
         """Return the next event, once those of the current message have been read."""
         if not self._confirmed.done() and not self._closed:
             await self.ready()
+        if self._awaits_retained:
+            await wait_for_event(self._order.is_complete, until=self.started_at + PEERS_CONFIRM_SECONDS)
+            self._sort_retained()
         while True:
             while self._unchecked or self._queue or self._overflow:
                 if self._unchecked:
@@ -366,11 +372,32 @@ class Receiver:
             self._readable.clear()
             await self._readable.wait()
 
+    def _sort_retained(self) -> None:
+        """Move the retained events to the front of the queue, oldest first, and leave out the outdated ones."""
+        self._awaits_retained = False
+        for key in [key for key, message in self._overflow.items() if message.is_retained]:
+            self._enqueue(self._overflow.pop(key))
+        retained = [message for message in self._queue if message.is_retained]
+        retained.sort(key=lambda message: self._order.published_at(message.envelope))
+        self._queue = deque(message for message in self._queue if not message.is_retained)
+        for message in reversed(retained):
+            if self._order.is_outdated(message.envelope):
+                self._queued_events -= message.envelope.count
+                self._queued_bytes -= message.size
+            else:
+                self._queue.appendleft(message)
+
+    def _cover_all_nodes(self) -> None:
+        self.peers = set()
+        self._order.expect(0)
+        self._awaits_retained = True
+
     def _add_peer(self, node: int) -> None:
         """Cover one more node."""
         assert self.peers is not None
         self.peers.add(node)
         self._unconfirmed_peers.add(node)
+        self._order.expect(node)
 
     def _stop_waiting_for(self, node: int) -> None:
         """Note that another node has confirmed this subscription, or never will."""
@@ -383,6 +410,10 @@ class Receiver:
         message = self._record_arrival(envelope, body)
         if message is None:
             return
+        if self.peers is not None:
+            if message.is_retained and self._order.is_outdated(envelope):
+                return
+            self._order.record(envelope)
         key = (envelope.source, envelope.topic)
         superseded = self._overflow.pop(key, None)
         if superseded is not None:
@@ -489,6 +520,7 @@ class Receiver:
         """End the iteration, which raises `error` after the queued events."""
         self._error = self._error or error
         self._closed = True
+        self._order.is_complete.set()
         self._readable.set()
 
     def _decode_next_message(self) -> None:
@@ -665,7 +697,7 @@ class Subscriptions:
             if node.number is not None:
                 self._start(subscription, node.number)
             elif node.peers is not msgspec.UNSET:
-                subscription.peers = set()
+                subscription._cover_all_nodes()
                 self._start(subscription, 0)
             else:
                 subscription._confirm(UnknownNode(f"unknown node '{node.name}'", "`covey node ls` lists the nodes"))
@@ -691,6 +723,7 @@ class Subscriptions:
         assert subscription.peers is not None
         subscription.peers.remove(node)
         subscription._stop_waiting_for(node)
+        subscription._order.stop_expecting(node)
         self._detach(subscription, Subscribe(subscription.spec.topic, node))
 
     def _retry_peers_later(self) -> None:
@@ -776,6 +809,8 @@ class Subscriptions:
         now, node = asyncio.get_running_loop().time(), self._node_key(spec.node)
         for subscription in self._by_spec.get(spec, ()):
             age = 0.0 if subscription._is_entering else now - subscription.started_at
+            if confirmation.clock:
+                subscription._order.compare_clock(spec.node, confirmation.clock)
             losses = subscription.losses[node]
             previous_epoch = losses.epoch
             if losses.confirm(confirmation, age):
@@ -790,6 +825,7 @@ class Subscriptions:
             for node in {tally.node, tally.node or self._local_node}:
                 for subscription in self._by_spec.get(Subscribe(tally.topic, node), ()):
                     subscription.losses[self._node_key(node)].compare(tally)
+                    subscription._order.stop_expecting(node)
 
     def _report_backlogs(self) -> None:
         totals: dict[str, tuple[int, int, bool]] = {}

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
+import msgspec
 from covey.bus import codec
 from covey.bus.messages import (
+    DISCONNECTED,
     MAX_NAME_LENGTH,
     MAX_SUBSCRIPTIONS,
     SUBSCRIBING,
@@ -372,6 +374,8 @@ class Fanout:
         if event is None:
             return True  # It was evicted. The tally reveals the gap.
         envelope = copy_event_envelope(event.envelope, welcome=True, lost=max(lost - 1, 0), destination=reader)
+        if self.retained.is_disconnected(key):
+            envelope = msgspec.structs.replace(envelope, key=DISCONNECTED)
         output = self._make_output(endpoint, envelope, event.body)
         if output is None:
             return False

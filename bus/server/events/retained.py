@@ -126,6 +126,10 @@ class RetainedEvents:
         while len(self._superseded) > MAX_SUPERSEDED_EVENTS:
             self._evict(next(iter(self._superseded)))
 
+    def is_disconnected(self, key: Key) -> bool:
+        """Whether the source of a local event has disconnected."""
+        return key in self._disconnected
+
     def rename(self, number: int) -> None:
         """Rename the local sources after the node number has changed."""
         for key in [key for key in self.events if key[0] == 0 and key[1].rpartition("@")[2] != str(number)]:
@@ -254,7 +258,7 @@ class RetainedEvents:
             self.unsaved.add(key)
 
     def _make_room(self) -> None:
-        """Evict a superseded event, or else the oldest events of the publishers that take the most room.
+        """Evict a superseded event, or else large events and the oldest of the publishers that take the most room.
 
         An event is superseded if its source has disconnected, and many other such sources have left newer events on its
         topic. Choosing among the other events compares them all, so enough are evicted to get well below the limits.

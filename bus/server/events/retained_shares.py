@@ -4,6 +4,9 @@ An event's *load* is the room that it takes together with its publisher's newer 
 load: the largest publisher loses its oldest ones until it is no larger than the next. A load within the publisher's
 *allowance* counts as none, so small publishers are equals, and age decides between them.
 
+When bytes are short, a smaller event counts as newer than a larger one, and events that exceed an allowance by
+themselves go first. So frames do not displace a little state.
+
 A program that starts a process for each job would pass for many small publishers. So the small publishers that have
 disconnected count as one if they have the same user, and their topics begin with the same word.
 """
@@ -12,6 +15,8 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
+
+from covey.bus.messages import size_class
 
 PROGRAM_ALLOWANCE = 0.01
 """A program's allowance, as a fraction of the limit."""
@@ -41,7 +46,8 @@ def select_within(candidates: Sequence[Candidate], max_events: int, max_bytes: i
     `candidates` are ordered newest first. Of two events with the same load, the later in that order is dropped first.
     """
     kept = _trim(candidates, max_events, lambda candidate: 1)
-    kept = _trim(kept, max_bytes, lambda candidate: candidate.size)
+    smallest_first = sorted(kept, key=lambda candidate: size_class(candidate.size))
+    kept = _trim(smallest_first, max_bytes, lambda candidate: candidate.size)
     return {candidate.key for candidate in kept}
 
 
@@ -59,7 +65,7 @@ def _trim(candidates: Sequence[Candidate], limit: int, room_of: Callable[[Candid
 
 def _rank(
     candidates: Sequence[Candidate], limit: int, room_of: Callable[[Candidate], int]
-) -> list[tuple[bool, bool, int]]:
+) -> list[tuple[bool, bool, bool, int]]:
     """Return a sort key for each candidate. The greatest is given up first."""
     rooms: dict[str, int] = defaultdict(int)  # What each source takes by itself.
     loads: dict[str, int] = defaultdict(int)
@@ -78,5 +84,6 @@ def _rank(
         else:
             loads[source] += room
         is_excessive = loads[source] > allowance
-        ranks.append((is_excessive, is_program, loads[source] if is_excessive else 0))
+        is_large = room > allowance
+        ranks.append((is_excessive, is_program, is_large, loads[source] if is_excessive else 0))
     return ranks

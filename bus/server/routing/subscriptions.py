@@ -26,7 +26,6 @@ from covey.bus.messages import (
     UNSUBSCRIBE,
     Envelope,
     Kind,
-    Lookback,
     PeerSubscribe,
     Subscribe,
     Subscribed,
@@ -346,13 +345,17 @@ class Subscriptions:
         return broker_message(peer, Envelope(Kind.ERROR, ids, topic=SUBSCRIBE), codec.encode_error(error))
 
     def _confirm_remote(
-        self, endpoint: Endpoint, node: int, topic: str, has_gap: bool = False, lookback: Lookback | None = None
+        self, endpoint: Endpoint, node: int, topic: str, original: Subscribed | None = None
     ) -> list[Output]:
-        """Confirm a subscription that another node has confirmed to this broker."""
+        """Confirm a subscription that another node has confirmed to this broker: with `original` now, or earlier."""
         if TALLY not in endpoint.accepts:
             return _make_confirmation(endpoint, Subscribe(topic, node))
-        tally = msgspec.structs.replace(self._fanout.tallies.begin(node, topic), has_gap=has_gap)
-        return _make_confirmation(endpoint, Subscribed(topic, node, tally=tally, lookback=lookback))
+        tally = self._fanout.tallies.begin(node, topic)
+        if original is None:
+            return _make_confirmation(endpoint, Subscribed(topic, node, tally=tally))
+        tally = msgspec.structs.replace(tally, has_gap=original.tally.has_gap)
+        confirmation = Subscribed(topic, node, tally=tally, lookback=original.lookback, clock=original.tally.at)
+        return _make_confirmation(endpoint, confirmation)
 
     # --- messages from the nodes that publish ---------------------------------------------------------------
 
@@ -374,7 +377,7 @@ class Subscriptions:
             subscribers = [each for each in subscribers if _is_waiting_for(each, confirmation)]
         outputs: list[Output] = []
         for endpoint in subscribers:
-            outputs += self._confirm_remote(endpoint, node, topic, tally.has_gap, confirmation.lookback)
+            outputs += self._confirm_remote(endpoint, node, topic, confirmation)
         return outputs
 
     def handle_remote_acceptance(self, node: int, body: Any) -> list[Output]:

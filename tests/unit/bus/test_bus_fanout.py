@@ -202,7 +202,7 @@ def test_retained_events_are_bounded_in_number_and_bytes(router: Router, monkeyp
     publish(router, "app.large", body=bytes(940))
     assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.large"]
     publish(router, "app.huge", body=bytes(1300))
-    assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party"]
+    assert [topic for _, _, topic in router.fanout.retained.events] == ["bus.party", "app.large"]
     router.check_invariants()
 
 

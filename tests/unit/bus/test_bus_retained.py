@@ -156,6 +156,22 @@ def test_a_component_that_fills_the_broker_displaces_no_small_publisher(shared: 
     assert set(sources(shared)) == {"once@1", "shop@1"}
 
 
+@pytest.mark.parametrize(
+    ("frame_count", "frame_size", "camera_count", "state_count"),
+    [(6, 6_000_000, 1, 1), (700, 64_000, 1, 1), (6, 6_000_000, 6, 500)],
+)
+def test_large_events_go_first(frame_count: int, frame_size: int, camera_count: int, state_count: int) -> None:
+    retained = RetainedEvents()
+    for number in range(state_count):
+        publish(retained, "camera0@1", 1, topic=f"app.state{number}", size=20_000)
+    state = set(sequences(retained))
+    for number in range(frame_count):
+        publish(retained, f"camera{number % camera_count}@1", 1, topic=f"app.frame{number}", size=frame_size)
+    retained.check_invariants()
+    assert sequences(retained).keys() >= state | {f"app.frame{frame_count - 1}"}
+    assert len(retained.events) < state_count + frame_count
+
+
 def bytes_written() -> int:
     counters = dict(line.split(": ") for line in Path("/proc/thread-self/io").read_text().splitlines())
     return int(counters["wchar"])
