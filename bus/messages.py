@@ -47,6 +47,9 @@ MAX_RETAINED_EVENTS = 10_000
 MAX_RETAINED_BYTES = 32 * 1024 * 1024
 """Maximum total size of retained events."""
 
+MAX_LATEST_TOPICS, MAX_LATEST_BYTES = 10_000, 64 * 1024 * 1024
+"""Unread events of `latest` subscriptions: in a broker for each client, and in a client for each subscription."""
+
 SMALL_EVENT_BYTES = 1024
 """Retained events up to this size are equals. Of the larger ones, the largest are given up first."""
 
@@ -370,6 +373,20 @@ class Subscribed(Subscribe, frozen=True, kw_only=True):
     clock: _Counter = 0
 
 
+class Pull(msgspec.Struct, frozen=True):
+    """A reader's request for one held event of `topic` (or `prefix.*`), as published on `node` (None: on any node).
+
+    The broker sends the event, if there is one, and then echoes the request. If there is none and the reader `waits`,
+    it sends the next one. `reader` and `number` are the client's choice. A reader's pull replaces its previous one.
+    """
+
+    reader: _Counter
+    number: _Counter
+    topic: Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)]
+    node: _Counter | None = None
+    waits: bool = True
+
+
 class Resolve(msgspec.Struct, frozen=True):
     """A client's lookup of a node name. The broker returns it with the node's `number`, or None if it is unknown.
 
@@ -391,6 +408,9 @@ SUBSCRIBED = "subscribed"
 SUBSCRIBING = "subscribing"
 """Another node has accepted a subscription, whose `SUBSCRIBED` waits behind earlier events on a full line."""
 UNSUBSCRIBE = "unsubscribe"
+LATEST = "latest"
+"""A list of `Subscribe`: all the client's subscriptions whose events the broker holds until a `PULL`."""
+PULL = "pull"
 TALLY = "tally"
 """A list of `Tally`, sent after a loss and after retained events. Counted events that have not arrived never will."""
 BACKLOG = "backlog"

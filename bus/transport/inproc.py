@@ -3,6 +3,7 @@
 Used with `isolation: inline`, by `covey.testing`, and by the broker's own service.
 """
 
+import asyncio
 import itertools
 from collections.abc import Callable
 from typing import Protocol
@@ -66,6 +67,16 @@ class Pipe:
     def full(self) -> bool:
         """Whether the broker is so far behind that nothing more should be sent."""
         return len(self._listener.inbox) >= MAX_QUEUED_MESSAGES
+
+    @property
+    def has_room_for_events(self) -> bool:
+        """Whether an event may be sent without waiting."""
+        return len(self._listener.inbox) < MAX_QUEUED_MESSAGES // 2
+
+    async def wait_for_room(self) -> None:
+        """Wait until an event may be sent."""
+        while not self.has_room_for_events:  # noqa: ASYNC110  # The broker reads in each iteration of this loop.
+            await asyncio.sleep(0)
 
     def put(self, envelope: bytes, body: bytes | memoryview) -> None:
         """Send a message."""

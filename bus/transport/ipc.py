@@ -34,6 +34,9 @@ RECONNECT_SECONDS = 0.05
 MAX_UNCONFIRMED_BYTES = 32 * 1024 * 1024
 """Bytes that the broker has not confirmed, above which sending raises Overloaded."""
 
+MAX_UNCONFIRMED_EVENT_BYTES = MAX_UNCONFIRMED_BYTES // 2
+"""The same, above which an event waits. That leaves room for the largest event, and then still for calls."""
+
 SYNC_BYTES = 1024 * 1024
 """Bytes after which the broker is asked to confirm."""
 
@@ -88,6 +91,7 @@ class IpcConnection:
         self._feed: LoopSocket | None = None
         self._closing = self._deferring = False
         self._finished = asyncio.Event()
+        self._progressed = asyncio.Event()  # Set by each confirmation, and when the connection ends.
         self._reset()
         self._connect()
 
@@ -105,6 +109,17 @@ class IpcConnection:
         self._dealer.socket.drain(at_least=sys.maxsize)
         self._deferring = False
         return self.sent_bytes - self._confirmed_bytes > MAX_UNCONFIRMED_BYTES
+
+    @property
+    def has_room_for_events(self) -> bool:
+        """Whether an event may be sent without waiting."""
+        return self.sent_bytes - self._confirmed_bytes < MAX_UNCONFIRMED_EVENT_BYTES or not self.channel
+
+    async def wait_for_room(self) -> None:
+        """Wait until an event may be sent, or the connection has ended."""
+        while not self.has_room_for_events:
+            self._progressed.clear()
+            await self._progressed.wait()
 
     def has_handled(self, position: int) -> bool:
         """Return whether the broker's messages up to a position have been handled. Any thread may ask."""
@@ -183,6 +198,7 @@ class IpcConnection:
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
         self.sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
+        self._progressed.set()
 
     def _connect(self) -> None:
         if self._closing:
@@ -234,6 +250,7 @@ class IpcConnection:
         """
         if frames[0] == SYNC_ENVELOPE:
             self._confirmed_bytes = int.from_bytes(frames[1], "big")
+            self._progressed.set()
             self.on_confirmed(self._confirmed_bytes)
         elif len(frames) == 3:
             self._inbox[int.from_bytes(frames[2], "big")] = frames[0], frames[1]

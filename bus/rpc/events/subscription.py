@@ -23,7 +23,9 @@ from covey.bus.headers import decoded_size
 from covey.bus.messages import (
     ALL_NODES,
     BACKLOG,
+    LATEST,
     MAX_NAME_LENGTH,
+    PULL,
     RESOLVE,
     SUBSCRIBE,
     SUBSCRIBED,
@@ -31,6 +33,7 @@ from covey.bus.messages import (
     TALLY,
     UNSUBSCRIBE,
     Envelope,
+    Pull,
     Resolve,
     Subscribe,
     Subscribed,
@@ -135,7 +138,7 @@ def wildcard_hint(pattern: str) -> str:
     return ""
 
 
-class _Message(msgspec.Struct, gc=False):
+class QueuedMessage(msgspec.Struct, gc=False):
     """A queued message. `missed` counts the events of its source and topic that were lost just before it."""
 
     envelope: Envelope
@@ -178,7 +181,8 @@ class Subscription:
     """An async iterator over events. It ends with `aclose`, the end of an `async with` block, or garbage collection.
 
     Each event that is published after the subscription began is delivered, or counted in `missed`. It begins with the
-    call of `subscribe`, or, in `async with`, at the latest when the block is entered.
+    call of `subscribe`, or, in `async with`, at the latest when the block is entered. With `latest=True`, an
+    event that is skipped for a newer one is not counted.
     """
 
     def __init__(self, receiver: Receiver) -> None:
@@ -254,11 +258,16 @@ class Subscription:
             async with asyncio.timeout(timeout):
                 return await anext(self)
         except TimeoutError:
+            if event := await self._receiver.read_after_timeout():
+                return event
             raise Timeout(f"no event within {timeout:g} s") from None
 
 
 class Receiver:
     """The queue and the state of a subscription. The client refers only to this, so a `Subscription` can be dropped."""
+
+    is_latest = False
+    """Whether the reader wants only the newest event of each topic: see `latest.py`."""
 
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         self.spec = spec
@@ -274,9 +283,9 @@ class Receiver:
         self._owner = owner
         self._events: Iterator[Event] = iter(())  # The events of the current message, built lazily.
         self._unchecked: deque[Event] = deque()  # With middleware, they wait here instead.
-        self._queue: deque[_Message] = deque()
+        self._queue: deque[QueuedMessage] = deque()
         # The last message of each source and topic that did not fit into the queue.
-        self._overflow: dict[tuple[str, str], _Message] = {}
+        self._overflow: dict[tuple[str, str], QueuedMessage] = {}
         # The losses that the next message of a source and topic reports: the next to arrive, and the next to be read.
         self._dropped: dict[tuple[str, str], int] = {}
         self._undelivered: dict[tuple[str, str], int] = {}
@@ -372,6 +381,16 @@ class Receiver:
             self._readable.clear()
             await self._readable.wait()
 
+    async def read_after_timeout(self) -> Event | None:
+        """Return an event that a read has passed over, to wait for a newer one. Only a `latest` read does so."""
+        return None
+
+    def _handle_echo(self, pull: Pull) -> None:
+        """Handle the broker's echo of a pull, which only a `latest` subscription sends."""
+
+    def _note_reconnection(self) -> None:
+        """Note that the subscription has been renewed on a new connection."""
+
     def _sort_retained(self) -> None:
         """Move the retained events to the front of the queue, oldest first, and leave out the outdated ones."""
         self._awaits_retained = False
@@ -436,7 +455,7 @@ class Receiver:
         self._queued_bytes += message.size
         self._readable.set()
 
-    def _record_arrival(self, envelope: Envelope, body: bytes | memoryview) -> _Message | None:
+    def _record_arrival(self, envelope: Envelope, body: bytes | memoryview) -> QueuedMessage | None:
         """Advance the position of a message's source and topic, and count the gap. Return None for a repeat."""
         source = self._owner.canonical_source(envelope.source)
         node = source.partition("@")[2]
@@ -459,7 +478,7 @@ class Receiver:
         losses.record_arrival(envelope, missed, position.epoch if position else None)
         last_sequence = envelope.earlier + envelope.sequence + envelope.count - 1
         self._positions[key] = _Position(envelope.run, last_sequence, envelope.at, losses.epoch)
-        return _Message(envelope, body, len(body) + decoded_size(envelope.headers), missed, is_retained)
+        return QueuedMessage(envelope, body, len(body) + decoded_size(envelope.headers), missed, is_retained)
 
     def _forget_oldest_position(self) -> None:
         """Make room for a position. If the forgotten event is sent again, it must not pass for a new one."""
@@ -472,11 +491,11 @@ class Receiver:
             self._queued_events + count <= MAX_QUEUED_EVENTS and self._queued_bytes + size <= MAX_QUEUED_BYTES
         )
 
-    def _enqueue(self, message: _Message) -> None:
+    def _enqueue(self, message: QueuedMessage) -> None:
         self._queue.append(message)
         self._queued_events += message.envelope.count
 
-    def _drop(self, key: tuple[str, str], message: _Message) -> None:
+    def _drop(self, key: tuple[str, str], message: QueuedMessage) -> None:
         self._queued_bytes -= message.size
         self._discarded += message.count
         self._owner.count_losses(dropped=message.count)
@@ -575,7 +594,7 @@ class Receiver:
             _add_bounded(self._undelivered, key, missed + 1)
             return None
 
-    def _decode(self, message: _Message, wanted: int, missed: int) -> None:
+    def _decode(self, message: QueuedMessage, wanted: int, missed: int) -> None:
         """Make the last `wanted` events of a message the next to be read; raises Malformed."""
         envelope = message.envelope
         data, count = codec.unpack_body(message.body, envelope.compressed), envelope.count
@@ -651,6 +670,10 @@ class Subscriptions:
         self._unresolved: dict[Receiver, str] = {}  # The name of the node that each is waiting for.
         self._local_node = 0
         self._cluster_id = ""
+        self.can_pull = False
+        """Whether the broker holds events for `latest` subscriptions. One of 0.10.0 sends them all."""
+        self._declared_latest: set[Subscribe] = set()
+        self._latest: weakref.WeakSet[Receiver] = weakref.WeakSet()
         self._peers_retry: asyncio.TimerHandle | None = None
         self.loss_totals = (0, 0, 0)
         """Totals of events dropped on overflow, events reported as missed, and undecodable events or responses."""
@@ -663,9 +686,11 @@ class Subscriptions:
         if missed or undecodable:  # Dropped events alone are reported with the next acknowledgement.
             self._on_loss()
 
-    def add(self, topic: str, node: int | str = 0) -> Subscription:
+    def add(self, topic: str, node: int | str = 0, receiver_type: type[Receiver] = Receiver) -> Subscription:
         """Return a subscription to `name` exactly, or with `name.*` to all topics that begin with `name.`."""
-        subscription = Receiver(self, Subscribe(topic))
+        subscription = receiver_type(self, Subscribe(topic))
+        if subscription.is_latest:
+            self._latest.add(subscription)
         if len(topic) > MAX_NAME_LENGTH:
             # The broker's rejection would shorten the pattern, and so match no subscription here.
             hint = f"a topic has at most {MAX_NAME_LENGTH} characters"
@@ -689,6 +714,29 @@ class Subscriptions:
             self.handle_tallies(msgspec.msgpack.decode(body, type=list[Tally]))
         elif topic == BACKLOG:
             self._report_backlogs()
+        elif topic == PULL:
+            pull = msgspec.msgpack.decode(body, type=Pull)
+            for subscription in self._latest:
+                subscription._handle_echo(pull)
+
+    def send_pull(self, pull: Pull) -> None:
+        """Ask the broker for an event that it holds."""
+        self._send_control(PULL, codec.encode(pull))
+
+    def _declare_latest(self) -> None:
+        """Tell the broker of a change of the subscriptions that have only `latest` readers."""
+        if not (self.can_pull and (self._latest or self._declared_latest)):
+            return
+        latest, others = set(), set()
+        for spec, subscriptions in self._by_spec.items():
+            normalized = Subscribe(spec.topic, 0 if spec.node == self._local_node else spec.node)
+            if all(subscription.is_latest for subscription in subscriptions):
+                latest.add(normalized)
+            else:
+                others.add(normalized)
+        if latest - others != self._declared_latest:
+            self._declared_latest = latest - others
+            self._send_control(LATEST, codec.encode(list(self._declared_latest)))
 
     def handle_resolved(self, node: Resolve) -> None:
         """Start the subscriptions that were waiting for a node's number, and update those to all nodes."""
@@ -740,6 +788,7 @@ class Subscriptions:
         body = codec.encode_item(_with_gap(spec, subscription.started_at))
         self._by_spec.setdefault(spec, []).append(subscription)
         self._subscriber_cache.clear()
+        self._declare_latest()
         self._send_control(SUBSCRIBE, body)
 
     def _detach(self, subscription: Receiver, spec: Subscribe) -> None:
@@ -754,6 +803,7 @@ class Subscriptions:
             local = (0, self._local_node)  # To the broker, these are one subscription.
             if not (spec.node in local and any(Subscribe(spec.topic, node) in self._by_spec for node in local)):
                 self._send_control(UNSUBSCRIBE, msgspec.msgpack.encode(spec))
+        self._declare_latest()
 
     def remove(self, subscription: Receiver) -> None:
         """Remove a subscription."""
@@ -764,6 +814,10 @@ class Subscriptions:
     def resubscribe(self, since: float) -> None:
         """Resubscribe on a new connection, `since` seconds after the last message on the previous one."""
         now = asyncio.get_running_loop().time()
+        self._declared_latest = set()
+        self._declare_latest()
+        for subscription in self._iterate():
+            subscription._note_reconnection()
         names = set(self._unresolved.values())
         if any(subscription.peers is not None for subscription in self._iterate()):
             names.add(ALL_NODES)

@@ -9,6 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -22,6 +23,7 @@ from covey.bus.messages import (
     TALLY,
     Envelope,
     Kind,
+    Pull,
     Subscribe,
     Tally,
     matching_patterns,
@@ -32,6 +34,7 @@ from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
 from covey.bus.transport.compression import compress
 from covey.errors import Overloaded, TooLarge, UsageError
 
+from .held import HeldEvents
 from .retained import RetainedEvent, RetainedEvents
 from .retained_shares import Key
 from .tallies import Tallies
@@ -79,6 +82,8 @@ class Fanout:
         self.tallies = Tallies(self._subscribers)
         self.tallies_due: dict[Endpoint, None] = {}
         """The subscribers for `report_tallies`."""
+        self.held: dict[Endpoint, HeldEvents] = {}
+        """The events that wait for a pull, by the clients that have had `latest` subscriptions."""
 
     # --- subscriptions --------------------------------------------------------------------------------------
 
@@ -114,6 +119,8 @@ class Fanout:
         self._cache.clear()
         for missed in [missed for missed in endpoint.missed if not self._is_subscribed(endpoint, missed[0], missed[2])]:
             del endpoint.missed[missed]
+        if held := self.held.get(endpoint):
+            held.drop_unsubscribed(partial(self._is_subscribed, endpoint))
         if subscribers:
             return False
         del self._subscribers[key]
@@ -130,7 +137,12 @@ class Fanout:
         specs = [Subscribe(topic, node) for node, topic in sorted(endpoint.subscriptions)]
         endpoint.missed.clear()
         self.tallies_due.pop(endpoint, None)
+        self.held.pop(endpoint, None)
         return [spec for spec in specs if self.unsubscribe(endpoint, spec)]
+
+    def set_latest(self, client: LocalClient, patterns: set[tuple[int, str]]) -> None:
+        """Replace the set of a client's subscriptions whose events are held until it pulls them."""
+        self.held.setdefault(client, HeldEvents(client)).patterns = patterns
 
     def subscriptions_to_repeat(self) -> list[tuple[int, str]]:
         """Return the unconfirmed remote subscriptions that are due for another attempt. Call this once a second.
@@ -228,11 +240,15 @@ class Fanout:
         outputs: list[Output] = []
         if not node:
             self.on_local(envelope, body)
+        pulled: list[Output] = []
         peer_frames: tuple[bytes, Any] | None = None
         for endpoint in (
             self.subscribers(node, topic) if not envelope.destination else self._addressed_subscribers(node, envelope)
         ):
             lost = endpoint.missed.pop(key, 0) if endpoint.missed else 0
+            if self.held and (held := self.held.get(endpoint)) and held.hold(node, envelope, body, size):
+                pulled += held.serve_waiting(topic)
+                continue
             if predates_broker:
                 lost += event.missed_since(endpoint.missing_since) - (0 if envelope.welcome else envelope.count - 1)
             window = endpoint.window
@@ -257,6 +273,17 @@ class Fanout:
                 self.record_drop(endpoint, node, envelope)
         if outputs:
             self.counters["events_delivered"] += envelope.count * len(outputs)
+        if pulled:
+            outputs += self._count_pulled(pulled)
+        return outputs
+
+    def pull(self, client: LocalClient, pull: Pull) -> list[Output]:
+        """Return the held event that a reader asks for, if there is one."""
+        held = self.held.get(client)
+        return self._count_pulled(held.pull(pull)) if held else []
+
+    def _count_pulled(self, outputs: list[Output]) -> list[Output]:
+        self.counters["events_delivered"] += len(outputs)  # Only the last event of a batch is read.
         return outputs
 
     def record_drop(self, endpoint: Endpoint, node: int, envelope: Envelope, earlier_losses: int = 0) -> None:
@@ -304,6 +331,8 @@ class Fanout:
             if not self._redeliver(endpoint, key, outputs, endpoint.missed[key]):
                 break
             del endpoint.missed[key]
+        if held := self.held.get(endpoint):
+            outputs += self._count_pulled(held.serve_waiting())
         if endpoint.unreported:
             self.tallies_due[endpoint] = None
         return outputs

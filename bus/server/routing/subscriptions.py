@@ -20,6 +20,7 @@ from covey.bus import codec
 from covey.bus.messages import (
     MAX_NAME_LENGTH,
     MAX_SUBSCRIPTIONS,
+    PULL,
     SUBSCRIBE,
     SUBSCRIBED,
     TALLY,
@@ -27,6 +28,7 @@ from covey.bus.messages import (
     Envelope,
     Kind,
     PeerSubscribe,
+    Pull,
     Subscribe,
     Subscribed,
     Tally,
@@ -52,9 +54,14 @@ from .directory import Directory
 PAUSE_MARGIN_SECONDS = 0.001
 """How far a paused subscription looks back. `Subscribe.since` must be positive, or the subscription counts as new."""
 
+MAX_LATEST_LIST_BYTES = MAX_SUBSCRIPTIONS * (4 * MAX_NAME_LENGTH + 100)
+"""The size of a `LATEST` message that lists the most subscriptions, with the longest topics."""
+
 _subscribe_decoder = msgspec.msgpack.Decoder(Subscribe)
 _confirmation_decoder = msgspec.msgpack.Decoder(Subscribed)
 _tallies_decoder = msgspec.msgpack.Decoder(list[Tally])
+_latest_decoder = msgspec.msgpack.Decoder(list[Subscribe])
+_pull_decoder = msgspec.msgpack.Decoder(Pull)
 
 
 class _SubscriptionRequest(msgspec.Struct):
@@ -256,6 +263,31 @@ class Subscriptions:
         if is_repeat and isinstance(endpoint, InboundPeer):  # The first confirmation has not arrived.
             outputs += make_acceptance(endpoint, 0, spec.topic)
         return outputs
+
+    def handle_latest(self, client: LocalClient, body: Any) -> list[Output]:
+        """Apply a client's list of the subscriptions that need only the newest events."""
+        try:
+            specs = _latest_decoder.decode(body[:MAX_LATEST_LIST_BYTES])
+        except codec.DECODE_ERRORS:
+            count_malformed(self._counters, "body")
+            return []
+        patterns = {(self._normalize_node(spec.node), spec.topic) for spec in specs[:MAX_SUBSCRIPTIONS]}
+        self._fanout.set_latest(client, patterns)
+        return []
+
+    def handle_pull(self, client: LocalClient, body: Any) -> list[Output]:
+        """Return the held event that a reader asks for, and then the echo of its request."""
+        try:
+            pull = _pull_decoder.decode(body)
+        except codec.DECODE_ERRORS:
+            count_malformed(self._counters, "body")
+            return []
+        node = None if pull.node is None else self._normalize_node(pull.node)
+        outputs = self._fanout.pull(client, msgspec.structs.replace(pull, node=node))
+        return outputs + broker_message(client, Envelope(Kind.CONTROL, topic=PULL), codec.encode(pull))
+
+    def _normalize_node(self, node: int) -> int:
+        return 0 if node == self._directory.node.number else node
 
     def _confirm_local(self, endpoint: Endpoint, spec: Subscribe) -> list[Output]:
         """Confirm a subscription to this node's events, and return its retained events after the confirmation."""
