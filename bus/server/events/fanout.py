@@ -227,11 +227,7 @@ class Fanout:
         topic = envelope.topic
         key = (node, envelope.source, topic)
         retained = self.remote_retained if node else self.retained
-        frame = codec.encode_envelope(envelope)
-        if len(frame) > MAX_EVENT_ENVELOPE_BYTES:
-            raise TooLarge(
-                f"'{topic}': an event's envelope of {len(frame)} bytes, at most {MAX_EVENT_ENVELOPE_BYTES} are allowed"
-            )
+        frame = _encode_event_envelope(envelope)
         size = len(frame) + len(body)
         # The source has published to a previous broker, so subscribers may have missed those events.
         predates_broker = envelope.sequence > 1 and not node and key not in retained.events
@@ -240,14 +236,13 @@ class Fanout:
         outputs: list[Output] = []
         if not node:
             self.on_local(envelope, body)
-        pulled: list[Output] = []
         peer_frames: tuple[bytes, Any] | None = None
         for endpoint in (
             self.subscribers(node, topic) if not envelope.destination else self._addressed_subscribers(node, envelope)
         ):
             lost = endpoint.missed.pop(key, 0) if endpoint.missed else 0
             if self.held and (held := self.held.get(endpoint)) and held.hold(node, envelope, body, size):
-                pulled += held.serve_waiting(topic)
+                outputs += held.serve_waiting(topic)
                 continue
             if predates_broker:
                 lost += event.missed_since(endpoint.missing_since) - (0 if envelope.welcome else envelope.count - 1)
@@ -273,8 +268,6 @@ class Fanout:
                 self.record_drop(endpoint, node, envelope)
         if outputs:
             self.counters["events_delivered"] += envelope.count * len(outputs)
-        if pulled:
-            outputs += self._count_pulled(pulled)
         return outputs
 
     def pull(self, client: LocalClient, pull: Pull) -> list[Output]:
@@ -283,7 +276,7 @@ class Fanout:
         return self._count_pulled(held.pull(pull)) if held else []
 
     def _count_pulled(self, outputs: list[Output]) -> list[Output]:
-        self.counters["events_delivered"] += len(outputs)  # Only the last event of a batch is read.
+        self.counters["events_delivered"] += len(outputs)
         return outputs
 
     def record_drop(self, endpoint: Endpoint, node: int, envelope: Envelope, earlier_losses: int = 0) -> None:
@@ -446,6 +439,15 @@ def make_acceptance(endpoint: Endpoint, node: int, topic: str) -> list[Output]:
     if SUBSCRIBING not in endpoint.accepts:
         return []
     return broker_message(endpoint, Envelope(Kind.CONTROL, topic=SUBSCRIBING), codec.encode(Subscribe(topic, node)))
+
+
+def _encode_event_envelope(envelope: Envelope) -> bytes:
+    """Return the frame of a new event; raises TooLarge."""
+    frame = codec.encode_envelope(envelope)
+    if len(frame) > MAX_EVENT_ENVELOPE_BYTES:
+        limit = f"at most {MAX_EVENT_ENVELOPE_BYTES} are allowed"
+        raise TooLarge(f"'{envelope.topic}': an event's envelope of {len(frame)} bytes, {limit}")
+    return frame
 
 
 def _compress_for_peer(envelope: Envelope, frame: bytes, body: Any) -> tuple[bytes, Any]:
