@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import covey
 import msgspec
 
+from .unhandled import make_unhandled_error
+
 Function = Callable[..., Any]
 
 NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
@@ -134,7 +136,10 @@ class BodyHandler:
         return self._validate(body)
 
     def call(self, body: Any, context: object) -> Any:
-        """Validate the body, and call the function on this thread. Raises BadArguments if the body is invalid."""
+        """Validate the body, and call the function on this thread.
+
+        An event's invalid body raises BadArguments. A job's raises the error that `unhandled` acts on.
+        """
         result = self._call_function(body, context)
         if self._limit_result is None:
             return result
@@ -146,9 +151,15 @@ class BodyHandler:
         keywords = {self._context_name: context} if self._context_name else {}
         if self._validate is None or (self._is_empty and body == NO_BODY):
             return self._function(**keywords)
+        try:
+            body = self._validate(body)
+        except covey.BadArguments as error:
+            if isinstance(context, covey.RunningJob):
+                raise make_unhandled_error("such a body", error.message) from None
+            raise
         if self._body_keyword:
-            return self._function(**keywords, **{self._body_keyword: self._validate(body)})
-        return self._function(self._validate(body), **keywords)
+            return self._function(**keywords, **{self._body_keyword: body})
+        return self._function(body, **keywords)
 
     async def run(self, body: Any, context: object, threads: covey.HandlerThreads) -> Any:
         """Like `call`, but await an async function, and run a plain one on a thread."""

@@ -54,7 +54,7 @@ async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], i
             is_planned = job.state == "delayed" and job.error is None
             if job.state == "failed":
                 raise AssertionError(text)
-            if job.state == "done":
+            if job.state in ("done", "cancelled"):
                 finished_count += 1
             elif not is_planned:
                 pending.append(text)

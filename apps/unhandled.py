@@ -1,4 +1,4 @@
-"""Jobs that a copy has no handler for.
+"""Jobs that a copy has no handler for, or whose bodies do not fit its handler.
 
 During a deployment, a copy of another version may have the handler. So such a job is postponed without using an
 attempt. If it keeps coming back, nobody handles it, and it fails, which raises an alert.
@@ -26,12 +26,14 @@ DELAY_FRACTION = 0.05
 """The delay grows by this part of the time for which the job has come back, so that a backlog causes little load."""
 
 _DETAIL = "unhandled_subject"
+_SUFFIX_DETAIL = "unhandled_suffix"
 
 
-def make_unhandled_error(subject: str) -> covey.Retry:
-    """Return the error for a job without a handler. `subject` names its kind, such as its topic."""
+def make_unhandled_error(subject: str, reason: str = "") -> covey.Retry:
+    """Return the error for a job without a handler. `subject` names its kind, and `reason` may quote the job."""
     error = covey.Retry(f"the app has no handler for {subject}")
     error.details[_DETAIL] = subject
+    error.details[_SUFFIX_DETAIL] = f": {reason}" if reason else ""
     return error
 
 
@@ -56,9 +58,10 @@ class UnhandledJobs(covey.Middleware):
         except covey.Retry as error:
             if _DETAIL not in error.details:
                 raise
-            raise self._decide(message.topic, message.job_id, str(error.details[_DETAIL])) from None
+            subject = str(error.details[_DETAIL])
+            raise self._decide(message.topic, message.job_id, subject, str(error.details[_SUFFIX_DETAIL])) from None
 
-    def _decide(self, queue: str, job_id: str | None, subject: str) -> covey.CoveyError:
+    def _decide(self, queue: str, job_id: str | None, subject: str, suffix: str) -> covey.CoveyError:
         if (queue, subject) not in self._warned:
             self._warned.add((queue, subject))
             log.warning("no handler for %s in the queue '%s': leaving such jobs to other copies", subject, queue)
@@ -66,10 +69,11 @@ class UnhandledJobs(covey.Middleware):
         self._forget_before(now - PATIENCE_SECONDS)
         first = self._sightings.pop((queue, job_id), _Sightings(now, now)).first
         if now - first >= PATIENCE_SECONDS:
-            return covey.Failed(f"no copy with a handler for {subject} has taken the job in {PATIENCE_SECONDS:g} s")
+            message = f"no copy with a handler for {subject} has taken the job in {PATIENCE_SECONDS:g} s"
+            return covey.Failed(message + suffix)
         self._sightings[queue, job_id] = _Sightings(first, now)
         delay = MIN_DELAY_SECONDS + (now - first) * DELAY_FRACTION
-        return covey.Retry(f"the app has no handler for {subject}", after=delay, uses_attempt=False)
+        return covey.Retry(f"the app has no handler for {subject}{suffix}", after=delay, uses_attempt=False)
 
     def _forget_before(self, cutoff: float) -> None:
         """Forget the jobs that have not come back, since another copy has handled them."""

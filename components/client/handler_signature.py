@@ -14,7 +14,7 @@ from covey.bus.values import models, unset_fields
 from covey.bus.values.arrays.decoding import decode_typed, make_decoder
 from covey.bus.values.pydantic_types import has_models, read_default
 from covey.bus.values.result_types import find_limiter
-from covey.errors import BadArguments
+from covey.errors import BadArguments, UsageError
 
 
 class HandlerSignature:
@@ -38,6 +38,15 @@ class HandlerSignature:
         """Return a function that turns plain data into a parameter's type as `work` does, or raises BadArguments."""
         decoder = BodyDecoder(self.annotation(name))
         return lambda body: decoder.decode(encode_with_secrets(body), f"`{name}`")
+
+    def result_type(self) -> Any:
+        """Return the type to which a caller can convert the function's result, or `Any` if there is none."""
+        declared = read_result_type(self._annotated)
+        try:
+            BodyDecoder(declared)
+        except TypeError, UsageError:  # A type such as an ambiguous union can be sent, but not received.
+            return Any
+        return declared
 
     def result_limiter(self) -> Callable[[Any], Any] | None:
         """Return a function that gives what to send for a result, if the return annotation can limit one."""

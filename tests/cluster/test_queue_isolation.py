@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import re
 import signal
@@ -235,8 +236,9 @@ def test_a_job_that_times_out_cleans_up_and_tells_where_it_hung(node, queue, tmp
 @pytest.mark.parametrize(("how", "state"), [("twice", "cleaned up"), ("in C", "hanging")])
 async def test_a_handler_that_has_to_be_killed_tells_where_it_hung_too(tmp_path, how, state):
     path = tmp_path / "state"
+    body = encode_item(["hang", str(path), how])
     with closing(Isolation(isolated.handle, 1)) as isolation:
-        attempt = asyncio.create_task(isolation.run(covey.RunningJob("q", "1"), encode_item(["hang", str(path), how])))
+        attempt = asyncio.create_task(isolation.run(covey.RunningJob("q", "1"), body, Execution(math.inf)))
         await wait_until(path.exists)
         attempt.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:

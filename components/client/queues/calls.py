@@ -8,7 +8,7 @@ from covey.bus.rpc.header_context import housekeeping
 from covey.bus.rpc.services.execution import remaining_seconds
 from covey.bus.rpc.timing.retry_delay import OUTAGES, RetryDelay
 from covey.components.client.queue_start import are_queues_unused, start_queues
-from covey.errors import CoveyError, NoService
+from covey.errors import CoveyError, NoService, Timeout
 
 CALL_TIMEOUT_SECONDS = 5.0
 """A call to a dispatcher that has vanished must end in time for a worker to renew its lease with the next one."""
@@ -35,6 +35,28 @@ async def call_if_queues_are_used[T](bus: Client, call: Callable[[], Awaitable[T
             return None
         await start_queues(bus)  # Its error explains a plugin that cannot run.
         raise
+
+
+async def repeat_within[T](bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:
+    """Like `repeat_in_outage`, but also end a try that is in flight when the time is up."""
+    last_error: CoveyError = Timeout(f"the queues have not responded in {seconds:g} s", "see `covey status`")
+
+    async def try_once() -> T:
+        nonlocal last_error
+        try:
+            return await call()
+        except CoveyError as error:
+            last_error = error
+            raise
+
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            return await repeat_in_outage(bus, try_once, seconds)
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    last_error.may_have_run = True
+    raise last_error
 
 
 async def repeat_in_outage[T](bus: Client, call: Callable[[], Awaitable[T]], seconds: float) -> T:

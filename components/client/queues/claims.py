@@ -5,7 +5,7 @@ A *claim* is the worker's right to run one job. Each handler occupies a *slot* u
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 
 import msgspec
@@ -13,12 +13,13 @@ from covey.bus.rpc.header_context import FrozenHeaders
 from covey.bus.rpc.services.exit_signal import find_task_exit
 from covey.bus.rpc.timing.deadlines import STALL_SECONDS
 from covey.bus.rpc.timing.wakeups import Signal
-from covey.components.interfaces.queue import Assignment, Claim, HeldClaim, Outcome
+from covey.components.interfaces.queue import Assignment, Claim, HeldClaim, JobProgress, Outcome
 from covey.errors import Timeout, WorkerLost
 
 from .handler import Attempt, JobHandler
 from .job_function import RunningJob
 from .outcomes import failure_outcome, log_late_failure, read_outcome
+from .progress_reports import ProgressReports
 from .stages import Stage, stage_listener
 
 log = logging.getLogger(f"{__package__}.worker")  # Programs configure their logging by this name.
@@ -67,8 +68,9 @@ class Claims:
         """The id of each job whose handler has not ended, with the claims that were parked behind it."""
         self.may_get_more = True
         """False from an exchange that left slots free until the queue has a job again."""
-        self.has_new_stage = False
-        """Whether a handler has called `report_stage`, and no exchange has told the dispatcher of that yet."""
+        self.has_news = False
+        """Whether a handler has reported a stage or its progress, and no exchange has told the dispatcher yet."""
+        self._progress = ProgressReports(lambda claim: isinstance(self.states.get(claim), Attempt), self._announce)
 
     def list_running(self) -> list[Claim]:
         """Return the claims whose handlers run and are not cancelled."""
@@ -78,14 +80,28 @@ class Claims:
         """Return the unreported outcomes, oldest first."""
         return {claim: state for claim, state in self.states.items() if isinstance(state, Outcome)}
 
-    def describe(self, claim: Claim) -> HeldClaim:
-        """Return a claim as an exchange lists it under `running`, and note that its stage is reported."""
-        state = self.states[claim]
+    def describe_all(self, outcomes: Container[Claim]) -> dict[Claim, HeldClaim]:
+        """Return what an exchange with these `outcomes` lists under `running`, and note that the news are reported.
+
+        A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed. So is a
+        cancelled one with new progress.
+        """
+        self.has_news = False
+        progress = self._progress.take()
+        claims = (claim for claim in (*self.states, *progress) if claim not in outcomes)
+        return {claim: self._describe(claim, progress.get(claim)) for claim in claims}
+
+    def _describe(self, claim: Claim, progress: JobProgress | None) -> HeldClaim:
+        state = self.states.get(claim)
         if not isinstance(state, Attempt):
-            return HeldClaim(claim.id, claim.claim)
+            return HeldClaim(claim.id, claim.claim, progress=progress)
         stage = state.reported_stage = state.stage
         return HeldClaim(
-            claim.id, claim.claim, is_prefetched=stage == "prefetched", is_unrepeatable=stage == "unrepeatable"
+            claim.id,
+            claim.claim,
+            is_prefetched=stage == "prefetched",
+            is_unrepeatable=stage == "unrepeatable",
+            progress=progress,
         )
 
     def _set_stage(self, attempt: Attempt, stage: Stage) -> None:
@@ -97,8 +113,11 @@ class Claims:
     def _announce_stage(self, attempt: Attempt) -> None:
         """Prompt an exchange for a new stage, unless one has reported it meanwhile or the handler has ended."""
         if attempt.stage != attempt.reported_stage and not attempt.task.done():
-            self.has_new_stage = True
-            self._changed.notify()
+            self._announce()
+
+    def _announce(self) -> None:
+        self.has_news = True
+        self._changed.notify()
 
     def start(self, assignment: Assignment) -> None:
         """Start a job's handler, or park the job if the handler of an earlier attempt has not ended yet."""
@@ -112,6 +131,7 @@ class Claims:
         self.busy_slots[job.id] = []
         on_stage = None if self._handler.is_isolated else partial(self._set_stage, attempt)
         attempt.context.run(stage_listener.set, on_stage)
+        attempt.control.report = partial(self._progress.note, claim, attempt)
         attempt.task.add_done_callback(partial(self._on_handler_ended, claim, attempt))
         if assignment.timeout is not None:
             due_at = self._loop.time() + assignment.timeout
@@ -132,6 +152,14 @@ class Claims:
         """Return whether a lost claim has or may soon have an outcome, which counts while nobody else has the job."""
         state = self.states.get(claim)
         return isinstance(state, Outcome) or (isinstance(state, Attempt) and state.is_overdue)
+
+    def cancel(self, claim: Claim) -> None:
+        """Forget the claim of a job that somebody has cancelled. Its handler has time for its last words."""
+        state = self.states.get(claim)
+        if isinstance(state, Attempt):
+            state.is_job_cancelled = True
+            log.info("the job %s of '%s' was cancelled", claim.id, self._handler.queue)
+        self.give_back(claim)
 
     def give_back(self, claim: Claim) -> None:
         """Cancel and forget a claim that runs or is parked, so that the next exchange omits it. Any other stays."""
@@ -172,6 +200,7 @@ class Claims:
     def _on_handler_ended(self, claim: Claim, attempt: Attempt, task: asyncio.Task[msgspec.Raw | None]) -> None:
         """Free a handler's slot, and decide what the worker reports about its job."""
         self._free_slot(claim.id)
+        attempt.control.report = None  # This ends a cycle of references, which would keep the job's body in memory.
         state = self.states.get(claim)
         exit_error = find_task_exit() if task.cancelled() and self._handler.is_async else None
         if exit_error:  # Some task has raised SystemExit or KeyboardInterrupt, and this job may have started it.

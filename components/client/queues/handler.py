@@ -17,7 +17,7 @@ from covey.bus.rpc.services.handler_threads import HandlerThreads, make_harmless
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.values.arrays.packing import decode_plain
 from covey.bus.values.secret_values import SECRET_HEADER, remember_marked
-from covey.components.interfaces.queue import Assignment, job_trace_id
+from covey.components.interfaces.queue import Assignment, JobProgress, job_trace_id
 from covey.controllers.api import progress
 from covey.errors import BadArguments, Failed, Timeout, TooLarge
 
@@ -28,6 +28,9 @@ from .stages import Stage
 
 if TYPE_CHECKING:
     from .isolation.runner import Isolation
+
+LAST_WORDS_SECONDS = 5.0
+"""How long the calls of a plain handler still work after somebody has cancelled its job."""
 
 
 class JobHandler:
@@ -70,7 +73,7 @@ class JobHandler:
     async def call(self, job: RunningJob, encoded_body: bytes, execution: Execution) -> msgspec.Raw | None:
         """Call the function for a job, and return its encoded result."""
         if self._isolation:
-            return await self._isolation.run(job, encoded_body)
+            return await self._isolation.run(job, encoded_body, execution)
         call = self._function.bind(job, encoded_body)
         try:
             if self._threads:
@@ -100,6 +103,9 @@ class Attempt:
         self.job = job
         self.stage: Stage = "running"
         self.reported_stage: Stage = "running"
+        self.progress: JobProgress | None = None
+        self.is_job_cancelled = False
+        """Whether somebody has cancelled the job itself, and not only this attempt."""
         self.has_begun = False
         """Whether the task has come as far as calling the handler."""
         self.is_overdue = False
@@ -109,7 +115,7 @@ class Attempt:
         """The exception with which an isolated handler has ended after its cancellation."""
         self._handler = handler
         self._execution = Execution(math.inf)
-        self._control = progress.Control()
+        self.control = progress.Control()
         run = self._run_in_middleware if handler.middleware else self._run
         self.context = handler.context.copy()
         """The context variables of the handler, in which its failure is logged."""
@@ -123,13 +129,15 @@ class Attempt:
     def cancel(self) -> None:
         """Cancel an async handler. In a plain one, `covey.cancelled` becomes true and further calls raise Timeout.
 
-        An isolated handler is then interrupted and killed, unless it returns at once.
+        If `is_job_cancelled`, they do so only after `LAST_WORDS_SECONDS`. An isolated handler is interrupted and killed
+        in either case, unless it returns at once.
         """
-        if self._control.is_cancelled:
+        if self.control.is_cancelled:
             return
-        if self._execution.thread_job:
-            self._execution.deadline = CANCELLED_DEADLINE
-        self._control.cancel()
+        if self._execution.thread_job or self._handler.is_isolated:
+            last_words_end = self.task.get_loop().time() + LAST_WORDS_SECONDS
+            self._execution.deadline = last_words_end if self.is_job_cancelled else CANCELLED_DEADLINE
+        self.control.cancel()
         self.task.cancel()
 
     async def _run_in_middleware(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
@@ -146,7 +154,7 @@ class Attempt:
     async def _run(self, job: RunningJob, assignment: Assignment) -> msgspec.Raw | None:
         self.has_begun = True
         current_headers.set(dict(job.headers))
-        progress.current.set(self._control)
+        progress.current.set(self.control)
         task = asyncio.current_task()
         executions[task] = self._execution
         try:
@@ -168,5 +176,5 @@ class Attempt:
         task, but must not wait for the thread.
         """
         thread_job = self._execution.thread_job
-        if thread_job and not thread_job.done() and self._control.is_cancelled:
+        if thread_job and not thread_job.done() and self.control.is_cancelled:
             await asyncio.gather(asyncio.wrap_future(thread_job), return_exceptions=True)

@@ -321,8 +321,8 @@ class Worker:
         log.warning("lost the job %s of '%s': it was removed, or its lease or timeout ran out", claim.id, self._queue)
 
     def _is_exchange_due(self) -> bool:
-        """Return whether an exchange is worthwhile now, to take a job, or to report a start, a stage or an outcome."""
-        if self._must_confirm or self._claims.has_new_stage:  # The dispatcher has yet to learn of it.
+        """Return whether an exchange is worthwhile now, to take a job, or to report a start, news or an outcome."""
+        if self._must_confirm or self._claims.has_news:  # The dispatcher has yet to learn of it.
             return True
         can_take = self._claims.may_get_more and self._free_slots() > 0
         return can_take or bool(self._claims.list_outcomes())
@@ -378,15 +378,14 @@ class Worker:
         """Send these outcomes, list all other claims as running, and ask for up to `take` jobs."""
         self._sequence += 1
         self._must_confirm = False
-        self._claims.has_new_stage = False
         sent_at = lease_clock()
-        # A finished job whose outcome must wait for a later exchange is listed too, so that it stays claimed.
-        running = tuple(self._claims.describe(claim) for claim in self._claims.states if claim not in outcomes)
+        running = self._claims.describe_all(outcomes)
+        known_lost = running.keys() - self._claims.states.keys()  # These are listed only for their progress.
         call = call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).exchange(
             queue=self._queue,
             worker=self._id,
             sequence=self._sequence,
-            running=running,
+            running=tuple(running.values()),
             outcomes=tuple(outcomes.values()),
             take=take,
             leaving=leaving,
@@ -394,15 +393,18 @@ class Worker:
         )
         response = await start_component_if_missing(self._bus, call)
         self._renewed_at = sent_at
-        held = {(claim.id, claim.claim) for claim in running}  # The response repeats a job that has started early.
-        return Exchanged([job for job in response.jobs if (job.id, job.claim) not in held], response.lost)
+        # The response repeats a job that has started early.
+        new_jobs = [job for job in response.jobs if Claim(job.id, job.claim) not in running]
+        return replace(response, jobs=new_jobs, lost=[claim for claim in response.lost if claim not in known_lost])
 
     def _apply_response(self, response: Exchanged, reported: dict[Claim, Outcome], take: int) -> None:
         """Forget the `reported` outcomes, cancel the lost jobs, and start the new ones, of which `take` were wanted."""
         for claim in reported:
             del self._claims.states[claim]
         for claim in response.lost:
-            if not self._claims.may_report_late(claim):
+            if claim in response.cancelled:
+                self._claims.cancel(claim)
+            elif not self._claims.may_report_late(claim):
                 self._log_lost_job(claim)
                 self._claims.give_back(claim)
         if take:

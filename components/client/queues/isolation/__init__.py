@@ -19,7 +19,7 @@ For each attempt, the worker passes two sockets to whichever keeper is idle:
 
 - The *channel* carries the request to the attempt's process. The response is the stack at which the handler was
   interrupted, if it was, then `STACK_END`, and then the result or the exception.
-- The *leash* carries log records, and finally the exit code, which the keeper sends once nothing is left running.
+- The *leash* carries log records and progress, and the exit code, which the keeper sends once nothing is left running.
   The worker shuts down its side to end the attempt. `covey.cancelled` then becomes true. If the process goes on, the
   keeper sends `INTERRUPT_SIGNAL`, which raises an exception in the handler, and finally SIGKILL.
 

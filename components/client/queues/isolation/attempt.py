@@ -18,6 +18,7 @@ from typing import IO, Any, NoReturn
 
 from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, thread_execution
 from covey.bus.rpc.services.handler_threads import make_harmless
+from covey.bus.values.secret_values import SECRET_HEADER, remember_marked
 from covey.components.client.queues.job_function import JobFunction
 from covey.components.client.queues.results import encode_result
 from covey.components.system.prctl import die_with_parent
@@ -27,7 +28,8 @@ from .context import flush_spans
 from .exceptions import PackedError
 from .import_state import find_files, flush_files
 from .log_records import ForwardingHandler
-from .runner import INTERRUPT_SIGNAL, STACK_END, JobInterrupted
+from .progress_sender import ProgressSender
+from .runner import INTERRUPT_SIGNAL, LAST_WORDS, STACK_END, JobInterrupted
 
 
 def run_attempt(
@@ -48,12 +50,17 @@ def run_attempt(
     except EOFError, pickle.UnpicklingError:  # The attempt was cancelled while its request was being sent.
         return
     outcome: bytes | PackedError | None
+    sender = ProgressSender(leash)
     try:
         with _interruptible(channel):
             function = load()
             logging.root.addHandler(ForwardingHandler(leash))
             context.restore()
-            _watch_for_cancellation(leash)
+            if (
+                SECRET_HEADER in job.headers
+            ):  # Progress is shortened here, and the worker would miss a part of a secret.
+                remember_marked(bytes(encoded_body))
+            _watch_for_cancellation(leash, progress.Control(sender.report))
             outcome = _call(function.bind(job, encoded_body), function.limit_result)
     except BaseException as error:
         if os.getpid() != pid:
@@ -61,6 +68,7 @@ def run_attempt(
         outcome = PackedError.pack(make_harmless(error))
     if os.getpid() != pid:  # The handler has forked, and its child has returned from it.
         return
+    sender.flush()
     _deliver_output(close_connections)
     try:
         flush_files([*server_files, *find_files()])
@@ -87,17 +95,18 @@ def _reseed_numpy() -> None:
         numpy_random.seed()
 
 
-def _watch_for_cancellation(leash: socket.socket) -> None:
-    """Once the worker shuts down the leash, make `covey.cancelled` true, and further calls raise Timeout."""
+def _watch_for_cancellation(leash: socket.socket, control: progress.Control) -> None:
+    """Once the worker shuts down the leash, cancel `control`. Without `LAST_WORDS`, further calls raise Timeout."""
     execution = Execution(math.inf, thread_job=Future())  # Having a `thread_job` marks the handler as a blocking one.
-    control = progress.Control()
     thread_execution.set(execution)
     progress.current.set(control)
 
     def watch() -> None:
+        packet = b""
         with suppress(OSError):
-            leash.recv(1)
-        execution.deadline = CANCELLED_DEADLINE
+            packet = leash.recv(len(LAST_WORDS))
+        if packet != LAST_WORDS:
+            execution.deadline = CANCELLED_DEADLINE
         control.cancel()
 
     threading.Thread(target=watch, name="covey-cancellation", daemon=True).start()

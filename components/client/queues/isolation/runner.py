@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import pickle
 import signal
@@ -13,6 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
+from covey.bus.rpc.services.execution import Execution
+from covey.components.interfaces.queue import JobProgress
+from covey.controllers.api.progress import progress
 from covey.errors import InternalError, UsageError
 
 from .context import ContextCarrier, VariableName, tracing_modules
@@ -27,6 +31,9 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 INTERRUPT_SIGNAL = signal.SIGRTMIN + 8
 
 STACK_END = b"\0"
+
+LAST_WORDS = b"!"
+"""Precedes the shutdown of the leash if the handler's calls are to go on working."""
 
 SLOW_IMPORT_SECONDS = 10.0
 """How long a fork server may import the handler before the worker logs a warning."""
@@ -88,10 +95,11 @@ class Isolation:
         if self._server:
             self._server.close()
 
-    async def run(self, job: object, encoded_body: bytes) -> msgspec.Raw | None:
+    async def run(self, job: object, encoded_body: bytes, execution: Execution) -> msgspec.Raw | None:
         """Run one attempt, and return its encoded result.
 
         Even if cancelled, wait until its processes have ended. The cancellation's cause then shows where they were.
+        The handler can make calls meanwhile if the cancellation has given `execution` a finite deadline.
         """
         server = await self.start()
         request = pickle.dumps((job, encoded_body, server.ready.result().capture()))
@@ -104,6 +112,9 @@ class Isolation:
                 await asyncio.wait([exchange])  # Unlike a plain `await`, this does not pass a cancellation on.
             except asyncio.CancelledError as error:
                 cancellation = error
+            if math.isfinite(execution.deadline):
+                with suppress(ConnectionError):
+                    leash.send(LAST_WORDS)
             leash.shutdown(socket.SHUT_WR)
             response, exit_code = await asyncio.gather(exchange, ending)
         outcome = _read_outcome(response, exit_code)
@@ -228,14 +239,17 @@ async def _exchange(stream: socket.socket, request: bytes) -> bytes:
 
 
 async def _follow_leash(leash: socket.socket) -> int | None:
-    """Log an attempt's records until it has ended. Return its exit code, or None if its keeper has died."""
+    """Pass on an attempt's records and progress until it ends. Return its exit code, or None if its keeper has died."""
     loop = asyncio.get_running_loop()
     with suppress(ConnectionError):
         while packet := await loop.sock_recv(leash, MAX_RECORD_BYTES):
             message = pickle.loads(packet)
             if isinstance(message, int):
                 return message
-            handle_record(message)
+            if isinstance(message, JobProgress):
+                progress(message.message, message.fraction)
+            else:
+                handle_record(message)
             await asyncio.sleep(0)  # `sock_recv` need not yield, and a handler may log without a pause.
     return None
 
