@@ -117,7 +117,7 @@ class Broker:
             self.peers.links,
             self._save_retained,
         )
-        self._outlet.send_local = self.local.sockets.put
+        self._outlet.send_local = self.local.send
         self._started = True
         self.local.sockets.bind()
         self.router.fanout.on_local = self.local.sockets.publisher.publish

@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from covey.bus import codec
 from covey.bus.messages import (
@@ -12,6 +13,7 @@ from covey.bus.messages import (
     GOODBYE,
     GRANTS_TOPIC,
     HELLO,
+    READ,
     SUBSCRIBE,
     Envelope,
     Kind,
@@ -24,13 +26,15 @@ from covey.bus.peers.endpoints import (
 )
 from covey.bus.peers.outbound import Links
 from covey.bus.rpc.calls.lost_sends import log_crashed_provider
+from covey.bus.segments.protocol import MAPPED, OFFER, SHARED_EVENT_ENVELOPE, TOKEN_BYTES, Offer, Reference
+from covey.bus.segments.relay import Relay, SharedBody
 from covey.bus.streams import START_SUFFIX
 from covey.errors import Malformed, Overloaded
 
 from .capture import Capture
 from .grants import Grant
 from .local.local_sockets import LocalSockets
-from .local.open_files import OpenFiles
+from .local.open_files import OpenFiles, has_ample_descriptors
 from .outlet import Outlet
 from .routing.connections import decode_hello
 from .routing.publishing import NO_SUBSCRIBER
@@ -61,6 +65,7 @@ class LocalSide:
         self._capture = capture
         self._links = links
         self._on_departure = on_departure
+        self._segments = Relay(self._send_control)
         self._open_files = OpenFiles()
         self._open_files.raise_limit()
         self.sockets = LocalSockets(
@@ -77,6 +82,18 @@ class LocalSide:
     def plain_subscribers(self) -> int:
         """The number of SUB sockets connected to `events.sock`."""
         return len(self.sockets.publisher.blocked)
+
+    def send(self, key: int, envelope_frame: bytes, body: Any, is_update: bool) -> None:
+        """Send a message to a client, unless it has gone."""
+        if type(body) is SharedBody:
+            if is_update and (client := self._router.clients.get(key)):
+                envelope_frame, body = self._segments.prepare_update(client, envelope_frame, body)
+            else:
+                body = body.read()
+        self.sockets.put(key, envelope_frame, body, is_update)
+
+    def _send_control(self, client: LocalClient, topic: str, body: bytes) -> None:
+        self._outlet.send(broker_message(client, Envelope(CONTROL, topic=topic), body))
 
     def set_roles(self, roles: Mapping[int, Role]) -> None:
         """Apply new roles to all clients, end the subscriptions that they forbid, and disconnect who may not serve."""
@@ -115,9 +132,12 @@ class LocalSide:
         if (client := self._router.clients.get(key)) and client.window:
             client.window.release(size)
 
-    def _on_message(self, key: int, envelope_frame: bytes, body: bytes | memoryview) -> None:
+    def _on_message(self, key: int, envelope_frame: bytes, body: Any) -> None:
         try:
-            envelope = codec.decode_envelope(envelope_frame)
+            if envelope_frame == SHARED_EVENT_ENVELOPE:
+                envelope, envelope_frame, body = self._receive_shared_event(key, body)
+            else:
+                envelope = codec.decode_envelope(envelope_frame)
         except Malformed as error:
             self._count_malformed(error)
             return
@@ -138,6 +158,15 @@ class LocalSide:
             self._capture.noted.append(("out", envelope, envelope_frame, client.source, body, now, undelivered))
         outlet.queued += router.from_client(key, envelope, body, now, outlet.try_send)
 
+    def _receive_shared_event(self, key: int, message: bytes | memoryview) -> tuple[Envelope, bytes, SharedBody]:
+        """Return the envelope, the encoded envelope and the body of the event in a reference; raises Malformed."""
+        reference = Reference.decode(message)
+        body = self._segments.receive(key, reference)
+        envelope = codec.decode_envelope(reference.envelope)
+        if envelope.kind is not EVENT:
+            raise Malformed("only an event can be in a segment", kind="header")
+        return envelope, reference.envelope, body
+
     def _explain_undelivered(self, client: LocalClient, topic: str) -> str:
         reason = self._router.publishing.explain_undelivered(client, topic)
         if reason == NO_SUBSCRIBER and self.plain_subscribers:  # Only libzmq knows their topics.
@@ -149,6 +178,12 @@ class LocalSide:
             self._handle_hello(key, body)
             return
         client = self._router.clients.get(key)
+        if client and envelope.topic == OFFER:
+            self._handle_offer(client, body)
+            return
+        if client and envelope.topic == MAPPED:
+            self._segments.add_reader(key, bytes(body[:TOKEN_BYTES]))
+            return
         if client and envelope.topic == CANCEL:
             self._withdraw_requests(client, envelope.ids)
         elif client and envelope.topic == GOODBYE:
@@ -156,6 +191,18 @@ class LocalSide:
         self._outlet.queued += self._router.from_client(key, envelope, body, time.monotonic())
         if envelope.topic == SUBSCRIBE:
             self._links.keep_open(self._router.subscriptions.required_links())
+        elif client and envelope.topic == READ:
+            self._segments.release_acknowledged(client)
+
+    def _handle_offer(self, client: LocalClient, body: bytes | memoryview) -> None:
+        """Open a publisher's segment, unless file descriptors are scarce."""
+        try:
+            offer = Offer.decode(body)
+        except Malformed as error:
+            self._count_malformed(error)
+            return
+        if has_ample_descriptors(len(self._router.clients) + len(self.sockets.call_sockets)):
+            self._segments.open(client, offer)
 
     def _withdraw_requests(self, client: LocalClient, ids: Iterable[int]) -> None:
         """Take a client's cancelled calls back from the links on which they still wait to be sent."""
@@ -210,6 +257,7 @@ class LocalSide:
                 log_crashed_provider(client.services, client.pid, self._router.exchange.clock() - client.last_send_at)
         self._outlet.queued += self._router.connections.remove_client(key, "its connection ended")
         self._outlet.flush()
+        self._segments.remove_client(key)
         self._on_departure()
 
     def _count_malformed(self, cause: str | Malformed) -> None:
