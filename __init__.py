@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from .components.client.blocking.locks import SyncLease as SyncLease
     from .components.client.blocking.locks import SyncLock as SyncLock
     from .components.client.blocking.loop_thread import SyncIterator as SyncIterator
+    from .components.client.blocking.mapping import SyncRegistryMapping as SyncRegistryMapping
     from .components.client.blocking.queues import SyncJob as SyncJob
     from .components.client.blocking.queues import SyncQueue as SyncQueue
     from .components.client.blocking.streams import SyncStream as SyncStream
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from .components.client.registry.api import Registry as Registry
     from .components.client.registry.api import RegistryListing as RegistryListing
     from .components.client.registry.api import TransactionResult as TransactionResult
+    from .components.client.registry.mapping import RegistryMapping as RegistryMapping
     from .components.client.registry.mirror import RegistryMirror as RegistryMirror
     from .components.client.registry.prefix_deletion import PrefixDeletion as PrefixDeletion
     from .components.client.registry.watch import RegistryBatch as RegistryBatch
@@ -211,6 +213,8 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("LockHolder", "lock_prefix"), "components.client.locks.queue"),
     "RegistryEntry": "components.interfaces.registry",
     **dict.fromkeys(("Registry", "RegistryListing", "TransactionResult"), "components.client.registry.api"),
+    "RegistryMapping": "components.client.registry.mapping",
+    "SyncRegistryMapping": "components.client.blocking.mapping",
     "RegistryMirror": "components.client.registry.mirror",
     "TrustedClock": "components.client.trusted_clock",
     "Setting": "config.fields.setting_marks",

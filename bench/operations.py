@@ -38,6 +38,8 @@ def start_redis(stack: ExitStack) -> Worker:
 def measure(callers: dict[str, Worker], operation: str, options: argparse.Namespace) -> str:
     """Return an operation's line."""
     names = [name for name in callers if name != "redis" or operation in REDIS_OPERATIONS]
+    if operation == "mirror":  # 0.10.0 has none.
+        names = [name for name in names if not name.startswith("old ")]
     results: dict[str, list[dict[str, float]]] = {name: [] for name in names}
     for _ in range(options.rounds):
         for name in names:
@@ -45,10 +47,10 @@ def measure(callers: dict[str, Worker], operation: str, options: argparse.Namesp
         names.reverse()
     times = [statistics.median(result["p50"] for result in results[name]) for name in ("blocking", "asyncio")]
     ratios = [
-        f"{ratios_to(results, 'p50', baseline)[name]['median']:.2f}" if baseline in results else ""
+        f"{ratios_to(results, 'p50', baseline)[name]['median']:.3f}" if baseline in results else ""
         for name, baseline in RATIOS
     ]
-    return format_line(operation, *(f"{time:,.0f} µs" for time in times), *ratios)
+    return format_line(operation, *(f"{time:,.1f} µs" for time in times), *ratios)
 
 
 def format_line(*cells: str) -> str:

@@ -4,9 +4,9 @@ import asyncio
 import inspect
 import itertools
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -58,7 +58,7 @@ async def provider(options: dict[str, Any]) -> None:
             for first in range(0, LISTED_KEYS, 100):
                 keys = (f"/app/listed/{number}" for number in range(first, first + 100))
                 await bus.registry.txn(then=[{"op": "put", "key": key, "value": PAYLOAD} for key in keys])
-            for key, value in (("/app/small", PAYLOAD), ("/app/large", LARGE)):
+            for key, value in (("/app/small", PAYLOAD), ("/app/flags/flag", PAYLOAD), ("/app/large", LARGE)):
                 await bus.registry.put(key, value)
             async with bus.queue("echo").work(len):
                 async for _ in read_commands():
@@ -126,6 +126,9 @@ def call_from_threads(bus: Any) -> Any:
         return list(threads.map(call_often, range(THREADS)))
 
 
+mirrors: list[Mapping[str, str]] = []
+"""The caller's open mirror."""
+
 OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "call": lambda bus: bus.call("echo", "echo", text=PAYLOAD),
     "call-large": lambda bus: bus.call("echo", "echo", text=LARGE),
@@ -136,6 +139,7 @@ OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "stream": partial(read_stream, count=STREAM_ITEMS, size=100),
     "stream-short": partial(read_stream, count=1, size=100),
     "get": lambda bus: bus.registry.get("/app/small"),
+    "mirror": lambda bus: mirrors[0]["flag"],
     "get-large": lambda bus: bus.registry.get("/app/large"),
     "put": lambda bus: bus.registry.put("/app/written", PAYLOAD),
     "put-large": lambda bus: bus.registry.put("/app/written", LARGE),
@@ -164,20 +168,28 @@ async def measure(operation: Callable[[], Any], seconds: float) -> None:
     respond(**await measure_round_trips(request, seconds))
 
 
+async def measure_covey(bus: Any, operation: str, seconds: float) -> None:
+    async with AsyncExitStack() as stack:
+        if operation == "mirror":
+            mirrors[:] = [await stack.enter_async_context(entered(bus.registry.mirror("/app/flags/", str)))]
+        await measure(partial(OPERATIONS[operation], bus), seconds)
+
+
 async def asyncio_caller(options: dict[str, Any]) -> None:
     async with covey.connect(options["state"]) as bus:
         async for command in read_commands():
-            await measure(partial(OPERATIONS[command["do"]], bus), command["seconds"])
+            await measure_covey(bus, command["do"], command["seconds"])
 
 
 def blocking_caller(options: dict[str, Any]) -> None:
     with covey.connect_sync(options["state"]) as bus:
         for command in read_commands_sync():
-            asyncio.run(measure(partial(OPERATIONS[command["do"]], bus), command["seconds"]))
+            asyncio.run(measure_covey(bus, command["do"], command["seconds"]))
 
 
 REDIS_OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "get": lambda client: client.get("small"),
+    "mirror": lambda client: client.get("small"),
     "get-large": lambda client: client.get("large"),
     "put": lambda client: client.set("written", PAYLOAD),
     "put-large": lambda client: client.set("written", LARGE),

@@ -11,7 +11,7 @@ from support.bus.other_users import UID, USER
 pytestmark = [pytest.mark.cluster, pytest.mark.skipif(os.getuid() != 0, reason="only root can become another user")]
 
 PROGRAM = f"""\
-import os, sys
+import os, sys, time
 import covey
 
 with covey.connect_sync(sys.argv[1]):  # This loads the modules while they are readable.
@@ -26,6 +26,11 @@ with covey.connect_sync(sys.argv[1]) as bus, bus.lock("shop.report"):
             print(bus.registry.get(key).value)
         except covey.Denied as error:
             print(error.hint)
+    with bus.registry.mirror("/app/shop/", int) as settings:
+        bus.registry.put("/app/shop/a", 2)
+        while settings["a"] != 2:
+            time.sleep(0.01)
+        print(settings.is_current)
 """
 
 
@@ -40,5 +45,5 @@ def test_a_user_without_a_role_uses_only_the_keys_of_its_application(cluster) ->
     command = [sys.executable, "-c", PROGRAM, str(second.state)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     hint = "add '/app/mail/' to `applications.shop.keys` in the cluster file"
-    assert result.stdout.splitlines() == ["1", hint, hint], result.stderr
+    assert result.stdout.splitlines() == ["1", hint, hint, "True"], result.stderr
     assert [item["key"] for item in first.call("registry", "ls", prefix="/app/")["items"]] == ["/app/shop/a"]

@@ -92,6 +92,30 @@ def test_a_rolling_restart_under_load_fails_no_request(
         assert "SIGKILL" not in log.read_text() and "Traceback" not in log.read_text()
 
 
+@pytest.mark.extended
+@pytest.mark.cluster
+@pytest.mark.parametrize("options", ["", "--preload", "-k gevent", "--preload -k gevent"])
+def test_a_worker_mirrors_the_registry_through_a_restart_of_its_node(
+    cluster: Callable[..., Cluster], start: Start, options: str
+) -> None:
+    pytest.importorskip("gunicorn")
+    pytest.importorskip("gevent")
+    (node,) = nodes = cluster(1)
+    node.call("registry", "put", key="/app/shop/prices/apple", value=40)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, descriptor = listener.getsockname()[1], listener.fileno()
+        arguments = f"--no-control-socket {options} --bind fd://{descriptor} app".split()
+        web = start(node, SHOP, "gunicorn", *arguments, pass_fds=[descriptor])
+        assert fetch(port, "/") == (200, {"apple": 40})
+        assert node.stop() == 0
+        assert fetch(port, "/") == (200, {"apple": 40})
+        node.start()
+        nodes.wait_ready()
+        node.call("registry", "put", key="/app/shop/prices/apple", value=50)
+        block_until(lambda: fetch(port, "/") == (200, {"apple": 50}))
+        terminate(web)
+
+
 @pytest.mark.cluster
 def test_an_order_is_one_trace_across_three_nodes(start: Start, tmp_path: Path) -> None:
     pytest.importorskip("gunicorn")

@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, Self, overload
 
 from covey.bus.messages import NodeInfo
 from covey.bus.rpc.calls.batching import OneWay
@@ -32,13 +32,14 @@ from covey.bus.rpc.typed.interface import BlockingCaller
 from covey.components.client.connection import Connection, check_hosted_node, make_connection
 from covey.components.client.registry.api import Registry
 from covey.components.client.resources import Resources
-from covey.config.fields.quantity_text import DurationLike
+from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, CoveyError, Denied, Overloaded
 
 from .direct_calls import DirectCalls
 from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
 from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread, SharedLoop
+from .mapping import SyncRegistryMapping
 from .methods import Forwarded, SyncForm, SyncPart, make_blocking, make_calling, make_iterating
 from .queues import SyncQueue, logging_loss_in_method
 from .send_queue import SendQueue
@@ -75,6 +76,20 @@ class SyncRegistry(SyncPart, BlockingCaller):
 
     def _run_calls[T](self, operation: Callable[[Registry], Coroutine[Any, Any, T]], /) -> T:
         return self._session.run_calls(lambda bus: operation(bus.registry))
+
+    @overload
+    def mirror[T](self, prefix: str, value_type: type[T], *, timeout: DurationLike = ...) -> SyncRegistryMapping[T]: ...
+
+    @overload
+    def mirror(
+        self, prefix: str, value_type: Any = ..., *, timeout: DurationLike = ...
+    ) -> SyncRegistryMapping[Any]: ...
+
+    def mirror(
+        self, prefix: str, value_type: Any = Any, *, timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS
+    ) -> SyncRegistryMapping[Any]:
+        """Return a read-only mapping that follows the values under a prefix, for use in a `with` statement."""
+        return SyncRegistryMapping(self._current, prefix, value_type, to_seconds(timeout))
 
 
 class SyncResources(SyncPart):

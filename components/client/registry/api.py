@@ -1,7 +1,7 @@
 """`bus.registry`: read, write and watch keys, with typed results."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, overload
 
 import msgspec
 from covey.bus.rpc.client import DEFAULT_TIMEOUT_SECONDS, Client
@@ -11,6 +11,7 @@ from covey.components.records.hold import HOLD_KEY
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import CompareFailed, UsageError
 
+from .mapping import RegistryMapping
 from .prefix_deletion import PrefixDeletion, delete_prefix
 from .watch import RegistryWatch, read_listing, to_prefix
 
@@ -164,6 +165,23 @@ class Registry:
         `timeout` is how much longer a response may take. End the watch with `close` or a `with` block, or drop it.
         """
         return RegistryWatch(self._bus, prefix, poll=to_seconds(poll), timeout=to_seconds(timeout), retry=retry)
+
+    @overload
+    def mirror[T](self, prefix: str, value_type: type[T], *, timeout: DurationLike = ...) -> RegistryMapping[T]: ...
+
+    @overload
+    def mirror(self, prefix: str, value_type: Any = ..., *, timeout: DurationLike = ...) -> RegistryMapping[Any]: ...
+
+    def mirror(
+        self, prefix: str, value_type: Any = Any, *, timeout: DurationLike = DEFAULT_TIMEOUT_SECONDS
+    ) -> RegistryMapping[Any]:
+        """Return a read-only mapping of the values under a prefix, by the rest of their keys, for a `with` block.
+
+        Entering it loads the values, and raises like `ls`. It then follows the registry, and a read makes no request.
+        During an outage it keeps the last values, and `is_current` is false. Values are converted as by `value_as`.
+        One that does not convert is logged, and its key keeps its previous value or stays absent.
+        """
+        return RegistryMapping(self._bus, prefix, value_type, to_seconds(timeout))
 
 
 def _require_success(written: WriteResult, key: str, if_revision: int | None, request_id: str | None = None) -> int:

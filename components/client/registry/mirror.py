@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from covey.errors import Malformed
+from covey.errors import Malformed, UsageError
 
 from .watch import RegistryBatch, RegistryChange
 
@@ -57,5 +57,12 @@ class RegistryMirror[T]:
         try:
             self.values[name] = change.value if self._value_type is Any else change.value_as(self._value_type)
         except Malformed as error:
-            self.problems[name] = error.message
-            log.warning("%s", error.message)
+            self._record_problem(name, error.message)
+        except UsageError:
+            raise  # The type is at fault, and no value would convert.
+        except Exception as error:  # A model's validator may raise anything for a value that it does not expect.
+            self._record_problem(name, f"cannot convert the value of '{change.key}': {error!r}")
+
+    def _record_problem(self, name: str, problem: str) -> None:
+        self.problems[name] = problem
+        log.warning("%s", problem)

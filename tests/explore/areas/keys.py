@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 
 import covey
@@ -45,6 +45,7 @@ class Keys(Area):
         self._compacted_before = 0
         self._watchers: list[Watcher] = []
         self._tasks: list[asyncio.Task[None]] = []
+        self._mirrors: dict[str, covey.RegistryMapping[tuple[int, str]]] = {}
         self._writer: asyncio.Task[None] | None = None
 
     async def set_up(self) -> None:
@@ -103,6 +104,13 @@ class Keys(Area):
             watcher.revisions.append(change.revision)
             if watcher.paused_until > self.world.now():
                 await asyncio.sleep(watcher.paused_until - self.world.now())
+
+    @step("keys", node=NODES)
+    async def mirror_keys(self, node: str) -> None:
+        """Replace the node's mirror. The new one stays open, and must equal the registry at the end."""
+        mirror = self.world.buses[node].registry.mirror(PREFIX, tuple[int, str])
+        with suppress(covey.CoveyError):
+            self._mirrors[node] = await AsyncExitStack().enter_async_context(mirror)
 
     @step("keys", seconds=(5, 60))
     async def pause_watchers(self, seconds: float) -> None:
@@ -194,7 +202,12 @@ class Keys(Area):
             if watcher.start is not None and max(watcher.revisions, default=0) < last:
                 yield Unsettled("watch-stalls", f"a watch on {watcher.node} has not seen revision {last}")
         with suppress(covey.CoveyError):
-            stored = {entry.key: entry.mod_revision for entry in await self.world.buses["n1"].registry.ls(PREFIX)}
+            entries = await self.world.buses["n1"].registry.ls(PREFIX)
+            values = {entry.key.removeprefix(PREFIX): tuple(entry.value) for entry in entries}
+            for node, mirror in self._mirrors.items():
+                if not mirror.is_current or mirror != values:
+                    yield Unsettled("mirror-differs", f"the mirror on {node} is outdated")
+            stored = {entry.key: entry.mod_revision for entry in entries}
             for key, revision in self._latest.items():
                 is_lost = stored.get(PREFIX + key, 0) < revision
                 if is_lost and not self.world.recovered.since(self._acknowledged[revision]):

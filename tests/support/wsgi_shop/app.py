@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import ExitStack
 from http import HTTPStatus
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -10,12 +11,13 @@ from shop import MIDDLEWARE, PRICES, SERVICE, Quote
 
 # With --preload, this runs once, in gunicorn's master. Each forked process connects again on first use.
 bus = covey.connect_sync(middleware=MIDDLEWARE, wait_for_ready=True)
+prices = ExitStack().enter_context(bus.registry.mirror(PRICES, int))
 
 
 def respond(http_method: str, path: str) -> tuple[HTTPStatus, object]:
     """Return the status and the JSON body for a request."""
     if path == "/":
-        return HTTPStatus.OK, {entry.key.removeprefix(PRICES): entry.value_as(int) for entry in bus.registry.ls(PRICES)}
+        return HTTPStatus.OK, dict(prices.items())
     order = re.fullmatch(r"/([a-z]+)/([0-9]{1,6})", path)
     if order is None:
         return HTTPStatus.NOT_FOUND, {"error": "expected /ITEM/COUNT"}
