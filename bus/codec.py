@@ -19,6 +19,7 @@ from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_att
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
 from .values import models, nesting
 from .values.arrays import packing
+from .values.arrays.splicing import SplicingEncoder
 
 MAX_ENVELOPE_BYTES = 16 * 1024
 """Maximum envelope size in bytes."""
@@ -52,6 +53,7 @@ encode = msgspec.msgpack.Encoder(enc_hook=models.encode).encode
 """Like `encode_item`, but without the size check and with msgspec's exceptions."""
 
 _encode_secrets = msgspec.msgpack.Encoder(enc_hook=partial(models.encode, sends_secrets=True)).encode
+_encode_with_arrays = SplicingEncoder(models.encode, MAX_BODY_BYTES).encode
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
 _items_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _error_decoder = msgspec.msgpack.Decoder(ErrorBody)
@@ -172,9 +174,10 @@ def encode_with_secrets(value: Any, topic: str = "", own_topics: tuple[str, ...]
     also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
     `own_topics` has their `topic_prefixes`.
     """
-    is_plain_only = "numpy" in sys.modules and topic.startswith(own_topics)
     try:
-        return encode_item(value, _encode_plain_data if is_plain_only else encode)
+        if "numpy" not in sys.modules:
+            return encode_item(value)
+        return encode_item(value, _encode_plain_data if topic.startswith(own_topics) else _encode_with_arrays)
     except TypeError:
         if topic.startswith(own_topics):
             raise

@@ -18,7 +18,7 @@ import zmq
 from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
 
-from .sockets import ZERO_COPY_SEND_BYTES, can_share_frames
+from .sockets import ZERO_COPY_BYTES, ZERO_COPY_SEND_BYTES, can_share_frames
 
 MAX_SOCKETS = 4
 """Sockets for one client. Further threads call through the event loop, which combines their requests."""
@@ -74,7 +74,9 @@ class CallSocket:
             head = receive(_NOBLOCK)
         except zmq.Again:
             return None
-        return head[POSITION_BYTES:], receive(), int.from_bytes(head[:POSITION_BYTES], "big")
+        frame = receive(0, False)
+        body = frame.bytes if len(frame) < ZERO_COPY_BYTES else frame.buffer
+        return head[POSITION_BYTES:], body, int.from_bytes(head[:POSITION_BYTES], "big")
 
     def close(self) -> None:
         """Close the socket. May be called again."""

@@ -10,9 +10,9 @@ MAX_UNCOMPRESSED_BYTES = 4096
 MIN_SAVING_DIVISOR = 32
 """A body is sent compressed only if that saves at least one part in this many."""
 
-SAMPLED_BODY_BYTES = 1024 * 1024
 SAMPLES = 4
 SAMPLE_BYTES = 64 * 1024
+SAMPLED_BODY_BYTES = SAMPLES * SAMPLE_BYTES
 """A larger body is compressed only if one of a few samples shrinks. The attempt blocks the broker, gain or not."""
 
 

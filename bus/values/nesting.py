@@ -5,12 +5,18 @@ node can therefore send a value that another cannot even skip. The scan here doe
 msgspec, so it is not applied to every message, but only where such a value would harm others.
 """
 
+import re
 from typing import NamedTuple
 
+import msgspec
 from covey.errors import Malformed
 
 PORTABLE_DEPTH = 500
 """Levels of arrays and maps that every Python decodes, with a margin for the call stack and an enclosing message."""
+
+MAX_SEARCHED_BYTES = 32 * 1024
+MAX_SKIPPED_VALUES = 100
+"""In a larger item, `may_have_head` skips the contents of the first values, one of which is often most of the item."""
 
 # For the first byte of a value, the number of bytes that follow it.
 _NUMBER_BYTES = {0xCA: 4, 0xCB: 8, 0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
@@ -62,6 +68,22 @@ def split_array(data: bytes | memoryview) -> list[bytes | memoryview]:
     if offset != len(data):
         raise Malformed("an array is followed by other data")
     return elements
+
+
+def may_have_head(item: bytes | memoryview | msgspec.Raw, head: re.Pattern[bytes]) -> bool:
+    """Whether a value within an item may begin with a pattern. The match can also be a part of another value."""
+    if len(item) <= MAX_SEARCHED_BYTES:
+        return head.search(item) is not None
+    data = memoryview(item)
+    offset = 0
+    for _ in range(MAX_SKIPPED_VALUES):
+        if offset >= len(data):
+            return False
+        if head.match(data, offset):
+            return True
+        size, _ = read_head(data, offset)
+        offset += size
+    return head.search(data, offset) is not None
 
 
 def read_head(data: bytes | memoryview, offset: int) -> tuple[int, int]:

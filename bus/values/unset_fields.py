@@ -29,7 +29,7 @@ MAX_CACHED_SHAPES, MAX_CACHED_KEYS_BYTES = 1024, 4096
 
 _MARK = b"\xda\x00"
 _ARRAY_32 = b"\xdd"
-_find_mark = re.compile(re.escape(_MARK)).search
+_MARK_PATTERN = re.compile(re.escape(_MARK))
 _split_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_container = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw]).decode
 
@@ -91,7 +91,7 @@ def _mark_keys(layout: Layout, unset: frozenset[str], keys: tuple[Any, ...]) -> 
 
 def has_mark_bytes(item: Encoded) -> bool:
     """Whether an item has the bytes with which a mark begins. They can also be a part of another value."""
-    return _find_mark(item) is not None
+    return nesting.may_have_head(item, _MARK_PATTERN)
 
 
 def may_have_marks(item: Encoded) -> bool:
@@ -111,7 +111,7 @@ def _restore(value: Any, item: Encoded) -> None:
         _restore(value.root, item)
     elif layout.is_model:
         _restore_model(value, layout, bytes(item))
-    elif _find_mark(item):
+    elif has_mark_bytes(item):
         try:
             parts = _split_container(item)
         except msgspec.ValidationError:  # It is a string, for example, that only looks like a mark.

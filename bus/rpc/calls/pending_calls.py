@@ -135,7 +135,7 @@ def lost_call_error(reason: str) -> ConnectionLost:
     )
 
 
-def read_response(envelope: Envelope, body: bytes, call_id: int) -> Any:
+def read_response(envelope: Envelope, body: bytes | memoryview, call_id: int) -> Any:
     """Return the result of one call from a message that has its response, or raise its error."""
     if envelope.count > 1:
         envelope, body = next(item for item in codec.split_message(envelope, body) if item[0].ids == (call_id,))

@@ -23,7 +23,7 @@ MAX_WAIT_SECONDS = 60.0
 @dataclass(frozen=True, slots=True)
 class _Response:
     envelope: Envelope
-    body: bytes
+    body: bytes | memoryview
     held_at: float
 
     @property
@@ -63,7 +63,7 @@ class HeldResponses:
         self.queues: dict[Endpoint, _Queue] = {}
         self._replace = replace
 
-    def hold(self, caller: Endpoint, envelope: Envelope, body: bytes, now: float) -> list[Output]:
+    def hold(self, caller: Endpoint, envelope: Envelope, body: bytes | memoryview, now: float) -> list[Output]:
         """Keep a response for `release`, or return its error if there is no space."""
         response = _Response(envelope, body, now)
         queue = self.queues.get(caller) or _Queue()

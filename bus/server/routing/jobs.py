@@ -26,7 +26,7 @@ class PoolJob:
     uid: int
     public_key: str
     envelope: Envelope
-    body: bytes
+    body: bytes | memoryview
     arrived_at: float
     expires_at: float
     is_cancelled: bool = False

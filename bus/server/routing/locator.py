@@ -52,7 +52,7 @@ class Unrouted:
     origin: LocalClient
     service: str
     envelope: Envelope
-    body: bytes
+    body: bytes | memoryview
     expires_at: float
     fallback: int | None = None
 

@@ -122,9 +122,7 @@ class Requests:
                 # A peer uses `any` to offer a balanced request.
                 target = None if node == ANY_NODE else directory.find_target(origin, envelope, may_cache=may_cache)
                 if target is None or (isinstance(target, LocalClient) and service in target.shared):
-                    message = PoolJob(
-                        origin, source, role, uid, key, envelope, bytes(body), now, expiry_of(envelope, now)
-                    )
+                    message = PoolJob(origin, source, role, uid, key, envelope, body, now, expiry_of(envelope, now))
                     accept = self.pools.submit if target else self.pools.offer
                     return accept(service, message, now)
             if origin.in_flight + len(ids) > MAX_IN_FLIGHT * ROLE_SHARES[min(role, COMPONENT)]:
@@ -194,7 +192,7 @@ class Requests:
             return self._balance(origin, service, envelope, body, now)
         if node == ANY_NODE and not self._has_responsive_provider(service):
             fallback = self._directory.node.number if service in self._directory.services else None
-            request = Unrouted(origin, service, envelope, bytes(body), expiry_of(envelope, now), fallback)
+            request = Unrouted(origin, service, envelope, body, expiry_of(envelope, now), fallback)
             return self.locator.route(request, now)
         number = self._directory.node.number if node == ANY_NODE else self._directory.node_numbers.get(node)
         if number is None:
@@ -254,7 +252,7 @@ class Requests:
 
     def _balance(self, origin: LocalClient, service: str, envelope: Envelope, body: Any, now: float) -> list[Output]:
         sender = origin, origin.source, origin.role, origin.uid, ""
-        message = PoolJob(*sender, envelope, bytes(body), now, expiry_of(envelope, now))
+        message = PoolJob(*sender, envelope, body, now, expiry_of(envelope, now))
         return self.locator.survey(now) + self.pools.submit(service, message, now, is_balanced=True)
 
     def send_job(

@@ -199,7 +199,7 @@ class Responses:
         except TooLarge as error:
             return self._failures.make_error(origin, envelope.ids, pending.source, topic, (), error)
         if window is not None and not admit_response(window, origin, topic, len(frame) + len(body)):
-            return self.held.hold(origin, response, bytes(body), now)
+            return self.held.hold(origin, response, body, now)
         output = Output(origin.connection, kind, frame, body, topic)
         return [] if try_send and try_send(output) else [output]
 

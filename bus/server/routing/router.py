@@ -363,7 +363,7 @@ class Router:
             endpoint.unreported |= endpoint.subscriptions  # The next sweep tries again.
         elif output.kind is Kind.REPLY and endpoint:
             if output.connection.port == "peer":
-                return self._responses.held.hold(endpoint, envelope, bytes(output.body), self.exchange.clock())
+                return self._responses.held.hold(endpoint, envelope, output.body, self.exchange.clock())
             return self.exchange.failures.replace_dropped_reply(endpoint, envelope)
         else:
             self.counters["undeliverable"] += envelope.count

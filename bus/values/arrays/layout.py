@@ -17,6 +17,9 @@ from msgspec.msgpack import Ext
 
 EXTENSION_TYPE = 78
 
+MIN_LONG_BYTES = 0x10000
+"""The size from which MessagePack gives binary data a 32-bit length."""
+
 MAX_DIMENSIONS = 64
 MAX_EXTENT_BYTES = 2**31 - 1
 """Bounds the other dimensions of an empty array, which its bytes do not."""
@@ -36,6 +39,7 @@ _STRUCT_CODES = {
     "f2": "e", "f4": "f", "f8": "d",
 }  # fmt: skip
 _CHARACTER_BYTES = 4
+_EXT_32, _ARRAY_OF_3, _BIN_32 = b"\xc9", b"\x93", b"\xc6"
 
 _Shape = Annotated[tuple[Annotated[int, msgspec.Meta(ge=0)], ...], msgspec.Meta(max_length=MAX_DIMENSIONS)]
 _decode_fields = msgspec.msgpack.Decoder(tuple[str, _Shape, memoryview]).decode
@@ -78,6 +82,13 @@ class Layout:
     def to_extension(self) -> Ext:
         """Return the value that msgspec writes into a message."""
         return Ext(EXTENSION_TYPE, msgspec.msgpack.encode((self.dtype, self.shape, self.data)))
+
+    def encode_long_head(self) -> bytes:
+        """Return what precedes `data` in the encoded extension, if `data` has at least `MIN_LONG_BYTES`."""
+        size = len(self.data)
+        encode = msgspec.msgpack.encode
+        fields = _ARRAY_OF_3 + encode(self.dtype) + encode(self.shape) + _BIN_32 + size.to_bytes(4, "big")
+        return _EXT_32 + (len(fields) + size).to_bytes(4, "big") + bytes([EXTENSION_TYPE]) + fields
 
     def __str__(self) -> str:
         return f"{self._dtype_name}{list(self.shape)}"

@@ -1,5 +1,8 @@
 """Encoding round-trips, and invalid bytes raise only Malformed."""
 
+import random
+from unittest.mock import Mock
+
 import lz4.block
 import pytest
 from covey import errors
@@ -64,11 +67,17 @@ def test_a_large_body_is_compressed_when_that_helps() -> None:
 
 
 def test_an_incompressible_body_is_sent_uncompressed() -> None:
-    import random
-
     noise = codec.encode_item(random.Random(1).randbytes(50_000))
     assert compress(noise) == (noise, False)
     assert compress(b"x" * MAX_UNCOMPRESSED_BYTES)[1] is False
+
+
+def test_only_samples_of_a_large_incompressible_body_are_compressed(monkeypatch: pytest.MonkeyPatch) -> None:
+    noise = random.Random(1).randbytes(1_000_000)
+    attempts = Mock(wraps=lz4.block.compress)
+    monkeypatch.setattr(lz4.block, "compress", attempts)
+    assert compress(noise) == (noise, False)
+    assert sum(len(call.args[0]) for call in attempts.call_args_list) < len(noise) / 3
 
 
 def test_too_large_a_body_is_refused_before_it_is_sent() -> None:

@@ -1,5 +1,7 @@
 """A value that is too deep for this interpreter fails alone, and depth is measured alike on every interpreter."""
 
+import re
+
 import msgspec
 import pytest
 from covey.bus import codec
@@ -12,6 +14,16 @@ LENGTHS = (0, 1, 2, 3, 4, 8, 15, 16, 31, 32, 256, 65_536)
 
 def nested(depth: int) -> bytes:
     return b"\x91" * depth + b"\0"
+
+
+@pytest.mark.parametrize("earlier_values", [0, nesting.MAX_SKIPPED_VALUES - 3, nesting.MAX_SKIPPED_VALUES])
+def test_a_head_is_found_after_a_large_value_but_not_within_it(earlier_values: int) -> None:
+    head = re.compile(b"\xda\x00")
+    values = [head.pattern * nesting.MAX_SEARCHED_BYTES, *[0] * earlier_values]
+    assert not nesting.may_have_head(codec.encode(values), head)
+    marked = codec.encode([*values, msgspec.Raw(head.pattern + b"\x01k")])
+    assert nesting.may_have_head(marked, head)
+    assert nesting.may_have_head(msgspec.Raw(marked), head)
 
 
 def test_values_of_each_format_are_split_where_they_end() -> None:
