@@ -25,6 +25,8 @@ class _PutOptions(TypedDict, total=False):
     attempts: int
     timeout: float | timedelta | str | None
     priority: int
+    key: str | None
+    replace: bool
     give_up_after: float | timedelta | str | None
 
 

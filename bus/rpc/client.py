@@ -503,6 +503,7 @@ class Client:
         cause: str = "",
         durable: bool = False,
         id: str | None = None,
+        key: str | None = None,
         give_up_after: DurationLike | None = None,
     ) -> None:
         """Publish an event on this node.
@@ -513,14 +514,14 @@ class Client:
         loop regularly.
 
         With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
-        A queue that still has this topic's event `id` does not get it again. `give_up_after` and the errors are those
-        of `Queue.put`: to try again safely, pass the error's `details["id"]` as `id`.
+        A queue that still has this topic's event `id` does not get it again. `key`, `give_up_after` and the errors are
+        those of `Queue.put`: to try again safely, pass the error's `details["id"]` as `id`.
         """
         if durable:
-            await self._publish_durably(topic, body, cause, id, give_up_after)
+            await self._publish_durably(topic, body, cause, id, key, give_up_after)
             return
-        if id is not None or give_up_after is not None:
-            raise UsageError("only a durable event has an `id` or `give_up_after`", "pass durable=True")
+        if id is not None or key is not None or give_up_after is not None:
+            raise UsageError("only a durable event has an `id`, a `key` or `give_up_after`", "pass durable=True")
         if self._outgoing and not skips_middleware.get():
             await self._publish_wrapped(topic, body, cause)
             return
@@ -549,7 +550,7 @@ class Client:
             await self._publish_wrapped(topic, body, cause)
 
     async def _publish_durably(
-        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+        self, topic: str, body: Any, cause: str, id: str | None, key: str | None, give_up_after: DurationLike | None
     ) -> None:
         """`covey.Connection` overrides this, because the bus itself knows no queues."""
         raise UsageError("a durable event needs a connection from `covey.connect`")

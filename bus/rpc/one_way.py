@@ -65,10 +65,11 @@ def prepare_publish(
     cause: str = "",
     durable: bool = False,
     id: str | None = None,
+    key: str | None = None,
     give_up_after: DurationLike | None = None,
 ) -> OneWay | None:
     """Return the message of `Client.publish`, or raise its error. Return None if it would do more than send one."""
-    if durable or id is not None or give_up_after is not None:
+    if durable or id is not None or key is not None or give_up_after is not None:
         return None
     try:
         item = encode_body(topic, body, bus._own_topics)

@@ -155,8 +155,9 @@ def _render(result: Any) -> list[Block]:
 @click.option("--json", "as_json", is_flag=True, help="Parse VALUE as JSON.")
 @click.option("--durable", is_flag=True, help="First store it as a job in each queue that has subscribed to TOPIC.")
 @click.option("--id", "event_id", metavar="ID", help="With --durable, skip the queues that have this event of TOPIC.")
+@click.option("--key", metavar="KEY", help="With --durable, have each queue handle the events of KEY in order.")
 @header_option
-def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_id: str | None) -> int:
+def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_id: str | None, key: str | None) -> int:
     """Publish an event on this node.
 
     VALUE is a string unless --json is given, with a warning if it looks like JSON; `-` reads it from standard input.
@@ -168,6 +169,8 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
         raise UsageError(f"cannot publish to the pattern {topic!r}", "name one topic, such as app.mode")
     if event_id is not None and not durable:
         raise click.UsageError("--id needs --durable")
+    if key is not None and not durable:
+        raise click.UsageError("--key needs --durable")
     body = read_body(value, as_json)
 
     async def send(session: Session) -> Any:
@@ -183,7 +186,7 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
         if durable:
             from covey.cli.queue.calls import publish_durably
 
-            await publish_durably(session, topic, body, event_id)
+            await publish_durably(session, topic, body, event_id, key)
         else:
             await session.bus.publish(topic, body)
         with polling(session.bus):

@@ -297,12 +297,12 @@ async def remove_subscriptions(session: Session, queue: str, topic: str | None) 
     return SubscriptionChange(queue=queue, topics=removed)
 
 
-async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None) -> None:
+async def publish_durably(session: Session, topic: str, body: Any, given_id: str | None, key: str | None) -> None:
     """Publish a durable event, retrying during an outage."""
     event_id = secrets.token_hex(12) if given_id is None else given_id
     session.timeout_hint = f"the event may be stored; it is safe to repeat this with --id {shlex.quote(event_id)}"
     try:
-        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id, give_up_after=None)
+        await EventProducer(session.bus).publish(topic, body, cause="", id=event_id, key=key, give_up_after=None)
     except CoveyError as error:
         if error.is_transient and error.may_have_run:
             error.hint = session.timeout_hint

@@ -137,6 +137,8 @@ def show(queue: str, job_id: str) -> int:
     "--job-timeout", "timeout", type=DURATION, metavar="TIME", help="Limit each attempt (default: the worker's)."
 )
 @click.option("--priority", type=click.IntRange(0, 9), metavar="N", help="Go before lower priorities (default: 0).")
+@click.option("--key", metavar="KEY", help="Run the queue's jobs with this key one at a time, in order.")
+@click.option("--replace", is_flag=True, default=None, help="With --key, cancel the jobs of that key that wait.")
 @header_option
 def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **options: Any) -> int:
     """Add a job, and print its id once it is durable.
@@ -146,6 +148,8 @@ def put(queue: str, body: str | None, as_json: bool, job_id: str | None, **optio
     from .calls import add_job
 
     given = {name: value for name, value in options.items() if value is not None}
+    if "replace" in given and "key" not in given:
+        raise click.UsageError("--replace needs --key")
     value = read_body(body, as_json)
     return run_query(
         lambda session: add_job(session, queue, job_id, value, given),

@@ -37,15 +37,18 @@ def format_job_count(count: int, state: str | None = None) -> str:
 def render_queues(queues: list[QueueStats]) -> list[Block]:
     def row(queue: QueueStats) -> tuple[object, ...]:
         counts = (queue.ready, queue.delayed, queue.running, queue.failed, queue.done)
-        oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready else None
+        oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready > queue.held_up else None
+        held_up = [queue.held_up] if has_held_up else []
         failing = [queue.failing] if has_failing else []
         topics = [one_line(" ".join(queue.topics or ())) or None] if has_topics else []
         name = f"{queue.name} (paused)" if queue.paused else queue.name
-        return name, *counts, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
+        return name, *counts, *held_up, *failing, oldest, queue.workers, format_quantity(queue.bytes, "By"), *topics
 
     has_topics = any(queue.topics for queue in queues)
     has_failing = any(queue.failing for queue in queues)
-    counts = ("ready", "delayed", "running", "failed", "done", *(["failing"] if has_failing else []))
+    has_held_up = any(queue.held_up for queue in queues)
+    parts = (*(["held up"] if has_held_up else []), *(["failing"] if has_failing else []))
+    counts = ("ready", "delayed", "running", "failed", "done", *parts)
     columns = ("queue", *counts, "oldest", "workers", "size")
     return [Table((*columns, "topics") if has_topics else columns, [row(queue) for queue in queues], "no queues")]
 
@@ -56,11 +59,27 @@ def render_jobs(listing: JobList) -> list[Block]:
         worker = job.worker if job.state == "running" else None
         times = (_format_time(job.since), _format_time(job.due))
         priority = [job.priority] if has_priorities else []
-        return job.id, job.state, *priority, _format_attempts(job), *times, *([worker] if has_workers else []), message
+        key = [job.key and one_line(job.key), job.waits_for] if has_keys else []
+        return (
+            job.id,
+            job.state,
+            *key,
+            *priority,
+            _format_attempts(job),
+            *times,
+            *([worker] if has_workers else []),
+            message,
+        )
 
     has_workers = any(job.state == "running" for job in listing.jobs)  # The column is wide, and otherwise empty.
     has_priorities = any(job.priority for job in listing.jobs)
-    first_columns = ("id", "state", "priority") if has_priorities else ("id", "state")
+    has_keys = any(job.key for job in listing.jobs)
+    first_columns = (
+        "id",
+        "state",
+        *(["key", "waits for"] if has_keys else []),
+        *(["priority"] if has_priorities else []),
+    )
     columns = (*first_columns, "attempts", "since", "due", *(["worker"] if has_workers else []), "error")
     return [Table(columns, [row(job) for job in listing.jobs], "no jobs", has_details=True)]
 
@@ -71,7 +90,9 @@ def render_job(job: TracedJob) -> list[Block]:
     fields = {
         "id": job.id,
         "topic": one_line(job.topic) if job.topic else None,
+        "key": one_line(job.key) if job.key else None,
         "state": job.state,
+        "waits for": job.waits_for and f"{job.waits_for}, which has the same key",
         "since": _format_time(job.since),
         "created": _format_time(job.created),
         "due": _format_time(job.due),

@@ -149,13 +149,13 @@ class Connection(Client):
         return Queue(self._never_waiting, name)
 
     async def _publish_durably(
-        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+        self, topic: str, body: Any, cause: str, id: str | None, key: str | None, give_up_after: DurationLike | None
     ) -> None:
         if self._event_producer is None:
             from .queues.events import EventProducer  # Imported late, so that commands start faster.
 
             self._event_producer = EventProducer(self._never_waiting)
-        await self._event_producer.publish(topic, body, cause, id, give_up_after)
+        await self._event_producer.publish(topic, body, cause, id, key, give_up_after)
 
     async def _name_other_nodes(self, error: CoveyError, service: str, seconds: float) -> None:
         if not self._is_component:

@@ -36,6 +36,9 @@ RECORDED_BATCH_BYTES = 48 * 1024
 MAX_SECONDS = 366 * 86_400
 MAX_TRACEBACK_CHARACTERS = 8000
 MAX_PROGRESS_CHARACTERS = 200
+MAX_KEY_CHARACTERS = 256
+KEY_SUBJECT = "a job's `key`"
+"""What an error names that refuses a key during an upgrade."""
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not store it again."""
@@ -51,6 +54,8 @@ SequenceNumber = Annotated[int, Meta(ge=1, le=2**53)]
 Attempts = Annotated[int, Meta(ge=1, le=1_000_000)]
 TimeoutSeconds = Annotated[float, Meta(gt=0, le=MAX_SECONDS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
+OrderKey = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_CHARACTERS)]
+"""The `key` of a put. The jobs of a queue that share one run one at a time, in the order of their puts."""
 
 JobKey = tuple[str, str]
 """A queue's name and a job's id."""
@@ -63,10 +68,17 @@ ENDED_STATES: tuple[State, ...] = ("failed", "done", "cancelled")
 NO_BODY = msgspec.Raw(msgspec.msgpack.encode(None))
 
 
-class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    def to_arguments(self) -> dict[str, Any]:
+        """Return the fields that are set."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value is not msgspec.UNSET}
+
+
+class NewJob(_Arguments, frozen=True):
     """The arguments of `put`. The caller chooses the id, at random if need be, so that it can repeat the call.
 
     If `attempts` or `timeout` is omitted, a worker's `JobDefaults` apply. A large body travels as `compressed_body`.
+    `replace` cancels the earlier jobs of the `key` that wait.
     """
 
     queue: QueueName
@@ -78,10 +90,12 @@ class NewJob(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timeout: Maybe[TimeoutSeconds | None] = msgspec.UNSET
     priority: Maybe[Priority] = msgspec.UNSET
     compressed_body: Maybe[bytes] = msgspec.UNSET
+    key: Maybe[OrderKey] = msgspec.UNSET
+    replace: Maybe[bool] = msgspec.UNSET
 
-    def to_arguments(self) -> dict[str, Any]:
-        """Return the fields that are set."""
-        return {name: value for name, value in msgspec.structs.asdict(self).items() if value is not msgspec.UNSET}
+    def __post_init__(self) -> None:
+        if self.replace and not self.key:
+            raise ValueError("`replace` needs a `key`")
 
 
 class JobDefaults(msgspec.Struct, frozen=True):
@@ -113,13 +127,14 @@ class Added(Result, frozen=True):
     created: bool
 
 
-class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class NewEvent(_Arguments, frozen=True):
     """The arguments of `publish`. The caller chooses the id, which is scoped to the topic."""
 
     topic: Topic
     id: Identifier
     body: msgspec.Raw = NO_BODY
     job_headers: dict[str, str] = {}
+    key: Maybe[OrderKey] = msgspec.UNSET
 
 
 NewEvents = Annotated[list[NewEvent], Meta(max_length=MAX_JOBS_PER_CALL)]
@@ -224,7 +239,8 @@ class JobSummary(Result, frozen=True):
     """A job that has been in its state from `since`, and has used `attempt` of its `attempts`.
 
     `due` is when a delayed job becomes ready. `error` is that of the last attempt; in a job that is done, it says why
-    the result was not kept. Only a running or cancelled job has a `progress`, which is not stored.
+    the result was not kept. Only a running or cancelled job has a `progress`, which is not stored. `waits_for` is the
+    id of the job that has the turn of this one's `key`.
     """
 
     queue: str
@@ -240,6 +256,8 @@ class JobSummary(Result, frozen=True):
     error: JobError | None
     priority: int = 0
     progress: JobProgress | None = None
+    key: str | None = None
+    waits_for: str | None = None
 
 
 class JobDetails(JobSummary, frozen=True, kw_only=True):
@@ -303,7 +321,8 @@ class QueueStats(Result, frozen=True):
     `topics` has the queue's subscriptions, if there are any. `failing` counts the ready, delayed and running jobs that
     have used three or more attempts, and whose last error was not `Retry`. A `paused` queue hands out no jobs.
     `expiring` counts those of the failed jobs that expire by themselves. `bytes` is the size of the jobs and results,
-    with the bodies that they share with other queues.
+    with the bodies that they share with other queues. `held_up` counts those of the ready jobs that wait for another
+    job of their key. None of them is the next job.
     """
 
     name: str
@@ -323,6 +342,7 @@ class QueueStats(Result, frozen=True):
     paused: Maybe[bool] = msgspec.UNSET
     expiring: int = 0
     cancelled: int = 0
+    held_up: int = 0
 
 
 class Stats(Result, frozen=True):
@@ -354,13 +374,15 @@ class QueueMethods(Protocol):
         timeout: Maybe[float | None] = ...,
         priority: Maybe[int] = ...,
         compressed_body: Maybe[bytes] = ...,
+        key: Maybe[str] = ...,
+        replace: Maybe[bool] = ...,
     ) -> Added:
-        """Add a job unless its id exists. Raises QueueFull or TooLarge."""
+        """Add a job unless its id exists. Raises QueueFull or TooLarge, or Refused for a key during an upgrade."""
 
     async def put_all(self, *, jobs: list[NewJob], only_new: bool = ...) -> list[bool]:
         """Add several jobs, and return whether each one exists now, or with `only_new` whether this call has added it.
 
-        To learn why a job was not added, `put` it alone.
+        Those of one key are added in their order. To learn why a job was not added, `put` it alone.
         """
 
     async def subscribe(self, *, queue: str, topic: str) -> bool:
@@ -382,7 +404,7 @@ class QueueMethods(Protocol):
         """Forget the owners and pauses of queues."""
 
     async def publish(
-        self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ...
+        self, *, topic: str, id: str, body: msgspec.Raw = ..., job_headers: dict[str, str] = ..., key: Maybe[str] = ...
     ) -> Published:
         """Add an event as a job to each subscribed queue that lacks it. If one is full, none gets it: QueueFull.
 

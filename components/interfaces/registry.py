@@ -371,6 +371,8 @@ class RegistryMethods(Protocol):
         timeout: Maybe[float | None] = ...,
         priority: Maybe[int] = ...,
         compressed_body: Maybe[bytes] = ...,
+        key: Maybe[str] = ...,
+        replace: Maybe[bool] = ...,
     ) -> bool | None: ...
 
     # Leases

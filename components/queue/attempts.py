@@ -63,6 +63,9 @@ class Attempts:
             return False
         if isinstance(job, Failed) and history.reporter:  # Another attempt has ended the job.
             return False
+        has_succeeded = isinstance(claim, Outcome) and claim.error is None
+        if isinstance(job, Failed) and job.spec.key and not has_succeeded:  # The next job of its key may have begun.
+            return False
         was_lease_lost = history.error is not None and history.error.code == covey.WorkerLost.code
         if not was_lease_lost and not isinstance(claim, Outcome):  # After its timeout, an attempt must not go on.
             return False

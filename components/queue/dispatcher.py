@@ -89,7 +89,7 @@ class Dispatcher:
         self._polls = Polls(machine)
         self._bodies = Bodies(storage)
         self._assignments = Assignments()
-        self._loader = Loader(storage, machine.table, self._bodies, self._apply)
+        self._loader = Loader(storage, machine, self._bodies, self._apply)
         self._follower = Follower(storage, self._receive)
 
     @classmethod
@@ -128,7 +128,7 @@ class Dispatcher:
             await self._loader.wait_for(queue)
         if self._machine.limits.may_refuse_events(queues):  # Workers may have made room since.
             await self._refresh_usage()
-        if self._follower.is_pausing:  # The jobs of earlier puts come first.
+        if self._follower.is_pausing or any(event.key for event in events):  # The jobs of earlier puts come first.
             await self._follower.catch_up()
         await self.done_jobs.recall_keys(keys)
 
@@ -140,7 +140,7 @@ class Dispatcher:
         for queue in {name, *owned_queues}:
             await self._loader.wait_for(queue)
         # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
-        has_emptied_queue = report["outcomes"] and not self._machine.can_hand_out(name)
+        has_emptied_queue = report["outcomes"] and not self._machine.may_hand_out_next(name)
         take = 0 if has_emptied_queue else report["take"]
 
         async def prepare() -> None:
@@ -180,18 +180,20 @@ class Dispatcher:
         await self._wait_for_jobs(key[0], [key], seconds)
         while True:
             recall = partial(self.done_jobs.recall_keys, [key])
-            job = await self.execute(lambda machine: machine.find(*key), prepare=recall)
+            job, summary = await self.execute(
+                lambda machine: (machine.find(*key), machine.summarize(key)), prepare=recall
+            )
             if isinstance(job, Cancelled):  # A client of 0.10.0 would wait for this job for ever.
                 raise covey.JobNotFound(f"the job {key[1]!r} of the queue {key[0]!r} was cancelled", state=job.state)
             data = await _reading(self._bodies.read(key, job))
             if job.data or self._is_current(key, job):
-                return describe(job, key, data or NO_DATA)
+                return describe(job, summary, data or NO_DATA)
 
     async def summarize(self, key: JobKey) -> JobSummary:
         """Return a job without its data. Raises JobNotFound."""
         await self._wait_for_jobs(key[0], [key], seconds=0.0)
         recall = partial(self.done_jobs.recall_keys, [key])
-        return await self.execute(lambda machine: machine.find(*key).summarize(key), prepare=recall)
+        return await self.execute(lambda machine: machine.summarize(key), prepare=recall)
 
     async def cancel(self, key: JobKey) -> bool:
         """Apply `QueueMachine.cancel`."""
@@ -291,9 +293,14 @@ class Dispatcher:
     async def _wait_for_jobs(self, name: str, keys: list[JobKey], seconds: float) -> list[JobKey]:
         """Wait up to `seconds` until one of a queue's jobs is finished or gone, and return all that are."""
         await self._loader.wait_for(name)
-        if any(isinstance(self._table.jobs.get(key), Cancelled | None) for key in keys):  # A put may be on its way.
+        if any(map(self._depends_on_puts, keys)):
             await _reading(self._follower.catch_up())
         return await self._polls.wait(keys, 0.0 if self._has_ended else seconds)
+
+    def _depends_on_puts(self, key: JobKey) -> bool:
+        """Whether a put that the table lacks may have added a job, or have replaced it."""
+        job = self._table.jobs.get(key)
+        return job is None or isinstance(job, Cancelled) or bool(job.spec.key)
 
     async def _apply[T](
         self, operation: Callable[[QueueMachine], T], is_stored: Callable[[T], bool] = lambda _: False
@@ -352,7 +359,10 @@ class Dispatcher:
     def _receive(self, entries: list[JobEntry]) -> None:
         self._table.now = self._now().timestamp()
         self._loader.add_new(entries)
-        self._polls.wake({entry.key[0] for entry in entries})
+        names = {entry.key[0] for entry in entries}
+        for name in names:
+            self._machine.cancel_replaced(name)
+        self._polls.wake(names)
 
     async def _commit_repeatedly(self) -> None:
         last_tick = self._clock()

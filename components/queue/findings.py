@@ -51,7 +51,7 @@ def check_queues(stats: Stats) -> list[covey.Finding]:
     topics = {queue.name: queue.topics for queue in stats.queues if queue.topics}
     for finding in _report_jobs("doctor.jobs_waiting", "jobs wait without a worker", waiting, hint):
         findings.append(_as_abandoned(finding, topics[finding.subject]) if finding.subject in topics else finding)
-    stalled = {queue.name: queue.ready for queue in active if _is_stalled(queue)}
+    stalled = {queue.name: queue.ready - queue.held_up for queue in active if _is_stalled(queue)}
     hint = "see `covey queue ls {queue} --running`, then add workers or remove the jobs that hang"
     return findings + _report_jobs("doctor.jobs_stalled", "jobs wait, but the workers start none", stalled, hint)
 

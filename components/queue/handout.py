@@ -1,7 +1,8 @@
 """Which ready jobs a worker gets. Pure: no I/O.
 
-They go out by priority, and then by age. The exception is a *suspect*: a job that has lost several workers, and so
-`runs_alone`. It gets a worker to itself, so that the next loss shows whether this job is the cause.
+Those that `turns.py` does not hold up go out by priority, and then by age. The exception is a *suspect*: a job that has
+lost several workers, and so `runs_alone`. It gets a worker to itself, so that the next loss shows whether this job is
+the cause.
 """
 
 from covey.components.interfaces.queue import Assignment, JobDefaults
@@ -39,7 +40,7 @@ def _choose_jobs(table: JobTable, name: str, worker: str, count: int) -> list[st
     running_ids = queue.workers[worker].job_ids
     if any(map(is_suspect, running_ids)):
         return []
-    first_ids = queue.by_state["ready"].first(count)
+    first_ids = queue.list_startable(count)
     if not any(map(is_suspect, first_ids)):
         return first_ids
     if is_suspect(first_ids[0]) and not _has_suspect_in_process(table, worker):
@@ -48,7 +49,7 @@ def _choose_jobs(table: JobTable, name: str, worker: str, count: int) -> list[st
         # Under a steady load, no worker would ever be idle. So one takes no more jobs, and the others carry on.
         if worker == queue.find_least_busy_worker():
             return []
-    return queue.by_state["ready"].first(count, accepts=lambda job_id: not is_suspect(job_id))
+    return queue.list_startable(count, accepts=lambda job_id: not is_suspect(job_id))
 
 
 def _has_suspect_in_process(table: JobTable, worker: str) -> bool:

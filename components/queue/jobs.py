@@ -49,7 +49,7 @@ class Spec(Struct, frozen=True, gc=False):
     """What a job was given when it was added.
 
     `number` orders the jobs by their arrival, whatever the clocks do. `omitted` names the options that the producer has
-    left to the workers. Only the job of an event has a `topic`.
+    left to the workers. Only the job of an event has a `topic`. `turns.py` explains `key` and `replaces`.
     """
 
     number: int
@@ -59,6 +59,13 @@ class Spec(Struct, frozen=True, gc=False):
     omitted: tuple[Option, ...] = OPTIONS
     priority: int = 0
     topic: str = ""
+    key: str = ""
+    replaces: bool = False
+
+    @property
+    def arrival(self) -> tuple[float, ...]:
+        """The job's place in the order of the puts."""
+        return self.number, self.created  # A restore to etcd gives neighbouring puts without a key the same number.
 
     def with_defaults(self, defaults: JobDefaults | None, attempt: int) -> Spec:
         """Return this with a worker's values for the omitted options. The job keeps at least `attempt` attempts."""
@@ -157,7 +164,7 @@ class QueuedJob(Struct, frozen=True, gc=False):
     @property
     def rank(self) -> tuple[float, ...]:
         """The job's place among those in the same state. The lowest is the next to leave it."""
-        return self.spec.number, self.spec.created  # A restore to etcd gives neighbouring puts the same number.
+        return self.spec.arrival
 
     @property
     def is_failing(self) -> bool:
@@ -193,7 +200,7 @@ class QueuedJob(Struct, frozen=True, gc=False):
         error_bytes = len(msgspec.json.encode(history.error)) if history.error else 0
         claim_bytes = len(msgspec.json.encode(history.lost_claims)) if history.lost_claims else 0
         queue, job_id = key
-        name_bytes = len(queue) + len(job_id) + len(self.spec.topic)
+        name_bytes = len(queue) + len(job_id) + len(self.spec.topic) + len(self.spec.key.encode())
         return OVERHEAD_BYTES + name_bytes + len(self.data) * 4 // 3 + error_bytes + claim_bytes
 
     def summarize(self, key: JobKey) -> JobSummary:
@@ -211,6 +218,7 @@ class QueuedJob(Struct, frozen=True, gc=False):
             worker=self.latest_holder.worker if self.latest_holder else None,
             error=error and replace(error, traceback=UNSET),
             priority=self.spec.priority,
+            key=self.spec.key or None,
             progress=self.progress if isinstance(self, Running | Cancelled) else None,
         )
 

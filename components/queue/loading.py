@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from .bodies import Bodies
 from .job_keys import CANCELLED_PREFIX, JOBS_PREFIX, STATES_PREFIX
 from .jobs import Cancelled, Delayed, Done, QueuedJob, Ready, Runnable, Undecodable
-from .offers import Offers
+from .machine import QueueMachine
 from .records import NUMBERS_PER_REVISION, apply_state, decode_cancelled, decode_job, is_state
 from .storage import JobEntry, Storage
 from .table import JobTable
@@ -55,15 +55,16 @@ class Loader:
     def __init__(
         self,
         storage: Storage,
-        table: JobTable,
+        machine: QueueMachine,
         bodies: Bodies,
         commit: Callable[[Callable[..., None]], Awaitable[None]],
     ) -> None:
         self._storage = storage
-        self._table = table
+        self._machine = machine
+        self._table = table = machine.table
         self._bodies = bodies
         self._commit = commit
-        self._offers = Offers(table)
+        self._offers = machine.offers
         self._listed = {name: asyncio.Event() for name, queue in table.queues.items() if not queue.is_listed}
         for name in table.offers.texts.keys() - self._listed:
             self._offers.inherit(name, put_keys=())
@@ -139,6 +140,7 @@ class Loader:
                 await self._commit(lambda _: None)
         self._table.finish_listing(name)
         self._offers.inherit(name, put_keys)
+        self._machine.cancel_replaced(name)
 
     def _add_put(self, key: JobKey, job: QueuedJob) -> None:
         """Add a job that has no stored state yet. A put stores only the length of a delay, so its end is stored now."""

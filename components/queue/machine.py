@@ -2,7 +2,8 @@
 
 `jobs.py` has the states of a job. This machine leaves some topics to other modules: `handout.py` chooses a worker's
 jobs, `attempts.py` ends their attempts, `expiry.py` ends delays and deletes old jobs, `limits.py` decides what has
-room, `owners.py` which app may work on a queue, and `offers.py` which job may start before its claim is stored.
+room, `owners.py` which app may work on a queue, `offers.py` which job may start before its claim is stored, and
+`turns.py` which job of a key is next.
 
 A put adds its job without this machine, which learns of it from the registry.
 
@@ -30,6 +31,7 @@ from covey.components.interfaces.queue import (
     JobError,
     JobKey,
     JobList,
+    JobSummary,
     Outcome,
     Published,
     QueueStats,
@@ -41,7 +43,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from .attempts import Attempts
-from .expiry import Expiry
+from .expiry import MAX_CHANGES_PER_TICK, Expiry
 from .handout import hand_out
 from .jobs import (
     NO_HISTORY,
@@ -162,7 +164,7 @@ class QueueMachine:
 
     def _build_job(self, event: Publication) -> Ready:
         """Return an event as the newest job. Its attempts and timeout are left to the workers."""
-        spec = Spec(number=self.table.last_number + 1, created=self.table.now, topic=event.topic)
+        spec = Spec(number=self.table.last_number + 1, created=self.table.now, topic=event.topic, key=event.key)
         return Ready(spec, NO_HISTORY, self.table.now, Body(len(event.data), event.data))
 
     # --- workers ---
@@ -198,6 +200,7 @@ class QueueMachine:
                 self.table.owners.renew(name, owner, self.table.uptime)
         lease.defaults = defaults
         lost = self._apply_report(queue, worker, running, outcomes)
+        self.cancel_replaced(queue)
         cancelled = [claim for claim in lost if self._is_cancelled(queue, worker, claim)]
         if leaving or not self.can_hand_out(queue):
             return Exchanged([], lost, cancelled)
@@ -225,6 +228,8 @@ class QueueMachine:
         kept = [claim for claim in running if self._is_running(queue, worker, claim)]
         for job_id in sorted(lease.job_ids - {claim.id for claim in kept}):
             self._attempts.release((queue, job_id))
+        if lease.kept_turns:
+            self.table.queues[queue].release_turns(lease, {claim.id for claim in running})
         staged = [claim for claim in kept if isinstance(claim, HeldClaim)]
         for claim in staged:
             if claim.is_unrepeatable:
@@ -279,6 +284,21 @@ class QueueMachine:
         if not is_working and self.table.owners.texts.get(queue) == owner:
             self.table.owners.note_stop(queue, self.table.uptime)
 
+    # --- keys ---
+
+    def cancel_replaced(self, name: str) -> None:
+        """Cancel a queue's replaced jobs. Of very many, the rest is left to the next ticks."""
+        queue = self.table.queues.get(name)
+        if queue and queue.is_listed:
+            for job_id in queue.turns.list_replaced(MAX_CHANGES_PER_TICK):
+                self.cancel((name, job_id))
+
+    def _put_last(self, job: Failed) -> Failed:
+        """Return a failed job as the newest of its key. It must not replace those that were put after it."""
+        if not job.spec.key:
+            return job
+        return replace(job, spec=replace(job.spec, number=self.table.last_number + 1, replaces=False))
+
     # --- time ---
 
     def tick(self, seconds: float) -> None:
@@ -290,6 +310,7 @@ class QueueMachine:
             if queue.is_listed:  # Until then, its workers cannot renew their leases.
                 for worker in list(queue.workers):
                     self._enforce_deadlines(name, worker)
+                self.cancel_replaced(name)
             if not queue.workers and not self._is_in_use(name):
                 del self.table.queues[name]
         self.offers.withdraw_stale()
@@ -316,6 +337,7 @@ class QueueMachine:
             error = JobError(covey.WorkerLost.code, f"the worker {worker} stopped responding")
             for job_id in list(lease.job_ids):
                 self._revoke((queue, job_id), error, delay=0.0)
+            self.table.queues[queue].release_turns(lease)
             del self.table.queues[queue].workers[worker]
 
     def _revoke(self, key: JobKey, error: JobError, delay: float | None) -> None:
@@ -352,8 +374,8 @@ class QueueMachine:
     def retry(self, queue: str, job_id: str | None, cutoff: Cutoff | None = None, failing: bool = False) -> Changed:
         """Make one job ready again, or else the oldest failed ones, or with `failing` the delayed that keep failing.
 
-        A failed job gets all its attempts back. A delayed one keeps its count and its error, so that it is reported
-        until it has succeeded.
+        A failed job gets all its attempts back, and goes behind the other jobs of its key. A delayed one keeps its
+        count and its error, so that it is reported until it has succeeded.
         """
         state: State = "delayed" if failing else "failed"
         if job_id is not None:
@@ -363,8 +385,10 @@ class QueueMachine:
             job = self.table.jobs[key]
             if not isinstance(job, Runnable):  # Undecodable jobs rank last, so nothing that can be retried remains.
                 return Changed(count, 0)
-            history = History(reporter=job.history.reporter) if isinstance(job, Failed) else job.history
-            self.table.move(key, job.to_ready(history))
+            if isinstance(job, Failed):
+                self.table.move(key, self._put_last(job).to_ready(History(reporter=job.history.reporter)))
+            else:
+                self.table.move(key, job.to_ready(job.history))
         return Changed(len(keys), total - len(keys))
 
     def _find_retriable(self, queue: str, job_id: str) -> Delayed | Failed:
@@ -386,6 +410,7 @@ class QueueMachine:
         self.find(queue, job_id)
         if not self.is_pending(key):
             return False
+        self.table.keep_turn(key)
         job = self.table.get_runnable(key).to_cancelled()
         share = self.table.usage.results
         if may_keep and self.limits.has_room(share, queue, job.count_bytes(key)):
@@ -399,6 +424,7 @@ class QueueMachine:
         """Remove one job, or else the oldest in a state or in any."""
         keys, total = self._select(queue, job_id, state, MAX_JOBS_PER_CALL, cutoff)
         for key in keys:
+            self.table.keep_turn(key)
             self.table.delete(key)
         return Changed(len(keys), total - len(keys))
 
@@ -435,6 +461,11 @@ class QueueMachine:
 
     # --- queries ---
 
+    def summarize(self, key: JobKey) -> JobSummary:
+        """Return a job as a list shows it; raises JobNotFound."""
+        self.find(*key)
+        return self.table.summarize(key)
+
     def find(self, queue: str, job_id: str) -> QueuedJob:
         """Return a job; raises JobNotFound."""
         if (queue, job_id) not in self.table.jobs:
@@ -449,9 +480,14 @@ class QueueMachine:
         """Whether a worker would get a job now."""
         return not self.is_held and queue not in self.table.paused.texts and self.count_ready(queue) > 0
 
+    def may_hand_out_next(self, queue: str) -> bool:
+        """Whether a worker would get a job now, or might once its outcomes have passed on the turns of their keys."""
+        return self.can_hand_out(queue) or (queue in self.table.queues and self.table.queues[queue].turns.held_up > 0)
+
     def count_ready(self, queue: str) -> int:
-        """Return the number of a queue's ready jobs."""
-        return len(self.table.queues[queue].by_state["ready"]) if queue in self.table.queues else 0
+        """Return the number of a queue's ready jobs that no key holds up."""
+        found = self.table.queues.get(queue)
+        return len(found.by_state["ready"]) - found.turns.held_up if found else 0
 
     def list_jobs(
         self, queue: str, state: State | None, limit: int, newest_first: bool = False, failing: bool = False
@@ -467,7 +503,7 @@ class QueueMachine:
         keys, total = self._select(queue, job_id=None, state=state, limit=limit, failing=failing)
         if newest_first and total:
             keys = self._select_newest(queue, state, limit, failing)
-        summaries = [self.table.jobs[key].summarize(key) for key in keys]
+        summaries = [self.table.summarize(key) for key in keys]
         return JobList(summaries, total, Cutoff(self.table.last_number, self.table.now))
 
     def _select_newest(self, queue: str, state: State | None, limit: int, failing: bool) -> list[JobKey]:
@@ -499,7 +535,7 @@ class QueueMachine:
         queue = self.table.queues[name]
         usage = self.table.usage
         counts: dict[str, int] = {state: queue.count(state) for state in STATES}
-        next_ids = queue.by_state["ready"].first(1)
+        next_ids = queue.list_startable(1)
         ready_since = self.table.jobs[name, next_ids[0]].since if next_ids else self.table.now
         waited = max(self.table.now - ready_since, 0.0)  # An earlier dispatcher's clock may have been ahead.
         own_bytes = sum(share.by_queue.get(name, 0) for share in (usage.jobs, usage.plain_events, usage.results))
@@ -515,5 +551,6 @@ class QueueMachine:
             topics=self.table.subscriptions.of_queue(name) or UNSET,
             paused=name in self.table.paused.texts or UNSET,
             expiring=len(queue.expiring),
+            held_up=queue.turns.held_up,
             failing=sum(map(len, queue.failing.values())),
         )

@@ -4,7 +4,8 @@ An *offer* names an idle worker, and is stored in advance. It says that this wor
 job, which is a ready one that a put has added and that has no stored state. The worker gets that job in the response to
 its poll, and the job is `Offered` until the worker's next exchange says whether it has started it.
 
-A dispatcher that finds a stored offer cannot know whether it was used. So it makes that same job `Offered`.
+A dispatcher that finds a stored offer cannot know whether it was used. So it makes that same job `Offered`. A job with
+a key does not count as new, because that dispatcher could not tell whether it has had its turn.
 
 An offer is stored as the text "SEQUENCE WORKER". No stored claim of the worker exceeds that sequence number.
 """
@@ -94,7 +95,7 @@ class Offers:
         if lease.owner and self._table.owners.is_foreign(name, lease.owner):
             return None
         key = self._find_only_new_job(name)
-        if key is None:
+        if key is None or self._table.jobs[key].spec.key:
             return None
         # The claim will be that of the worker's next exchange, which follows its latest `sequence`.
         job = self._table.get_runnable(key).to_offered(Holder(worker, lease.sequence), lease.defaults)
@@ -138,9 +139,10 @@ class Offers:
     def inherit(self, name: str, put_keys: Iterable[JobKey]) -> None:
         """Keep the oldest new job for a stored offer's worker. The jobs of `put_keys` have no stored state."""
         holder = self._read(name)
-        new_jobs = {key: job for key in put_keys if isinstance(job := self._table.jobs.get(key), Ready)}
+        ready_jobs = {key: job for key in put_keys if isinstance(job := self._table.jobs.get(key), Ready)}
+        new_jobs = {key: job for key, job in ready_jobs.items() if not job.spec.key}
         if holder and new_jobs:
-            oldest = min(new_jobs, key=lambda key: (new_jobs[key].spec.number, new_jobs[key].spec.created))
+            oldest = min(new_jobs, key=lambda key: new_jobs[key].spec.arrival)
             self._table.move(oldest, new_jobs[oldest].to_offered(holder))
         self._table.offers.discard(name)
 

@@ -21,7 +21,7 @@ class Ranking:
         return iter(self._entries)
 
     def add(self, job_id: str, rank: tuple[float, ...]) -> None:
-        """Add an id."""
+        """Add an id, or change its rank."""
         self._entries[job_id] = (*rank, job_id)
         heapq.heappush(self._heap, self._entries[job_id])
 

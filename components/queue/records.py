@@ -65,12 +65,13 @@ def _list_omitted(job: StoredJob) -> tuple[Option, ...]:
     return tuple(option for option in OPTIONS if getattr(job, option) is UNSET)
 
 
-class Publication(msgspec.Struct, frozen=True):
+class Publication(msgspec.Struct, frozen=True, omit_defaults=True):
     """An event that has passed the checks of its caller's node. Its job has the same id in every queue."""
 
     topic: str
     job_id: str
     data: bytes
+    key: str = ""
 
     @classmethod
     def pack(cls, event: NewEvent) -> Publication:
@@ -80,7 +81,7 @@ class Publication(msgspec.Struct, frozen=True):
         """
         digest = blake2b(f"{event.id}\n{event.topic}".encode(), digest_size=8).hexdigest()
         job_id = f"{event.id[:READABLE_ID_CHARACTERS]}@{digest}"
-        return cls(event.topic, job_id, pack_event(event.body, event.job_headers))
+        return cls(event.topic, job_id, pack_event(event.body, event.job_headers), event.key or "")
 
 
 class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -111,6 +112,8 @@ class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     is_offer: bool = False
     is_unrepeatable: bool = False
     expires: bool = False
+    key: str = ""
+    replaces: bool = False
 
 
 def encode_state(job: QueuedJob) -> StoredState:
@@ -139,6 +142,8 @@ def encode_state(job: QueuedJob) -> StoredState:
         is_offer=isinstance(job, Offered),
         is_unrepeatable=job.history.is_unrepeatable,
         expires=isinstance(job, Failed) and job.expires,
+        key=job.spec.key,
+        replaces=job.spec.replaces,
     )
 
 
@@ -160,7 +165,15 @@ def decode_state(value: object) -> QueuedJob:
 def _build_job(stored: StoredState) -> QueuedJob:
     """Return a stored state as the type of that state."""
     spec = Spec(
-        stored.number, stored.created, stored.attempts, stored.timeout, stored.omitted, stored.priority, stored.topic
+        stored.number,
+        stored.created,
+        stored.attempts,
+        stored.timeout,
+        stored.omitted,
+        stored.priority,
+        stored.topic,
+        stored.key,
+        stored.replaces,
     )
     body = Body(len(stored.data) or stored.size, stored.data, stored.shared)
     holder = Holder(stored.worker, stored.claim)
@@ -208,12 +221,14 @@ def decode_job(value: object, revision: int, now: float) -> QueuedJob:
         return Undecodable.because(error.message)
     data = msgspec.msgpack.encode(Data(headers=stored.job_headers, compressed_body=stored.body))
     spec = Spec(
-        number=revision * NUMBERS_PER_REVISION,
+        number=(stored.revision or revision) * NUMBERS_PER_REVISION,
         created=min(stored.at, now),
         attempts=stored.attempts or DEFAULT_ATTEMPTS,
         timeout=stored.timeout or None,
         omitted=_list_omitted(stored),
         priority=stored.priority,
+        key=stored.key or "",
+        replaces=stored.replace,
     )
     header_bytes = len(data) - len(stored.body)
     job = Ready(spec, NO_HISTORY, spec.created, Body(size + header_bytes, data))

@@ -7,7 +7,15 @@ from covey.bus.codec import decode_body
 from covey.bus.values import unset_fields
 from covey.bus.values.secret_values import SECRET_HEADER, hide_marked
 from covey.components.client.queues.bodies import INVALID_BODY, MAX_MARKED_BYTES
-from covey.components.interfaces.queue import NO_BODY, Assignment, JobDefaults, JobDetails, JobKey, JobStatus
+from covey.components.interfaces.queue import (
+    NO_BODY,
+    Assignment,
+    JobDefaults,
+    JobDetails,
+    JobKey,
+    JobStatus,
+    JobSummary,
+)
 from msgspec import UNSET, Raw
 from msgspec.structs import asdict, replace
 
@@ -52,13 +60,13 @@ class Assignments:
         return is_repeated
 
 
-def describe(job: QueuedJob, key: JobKey, packed: bytes) -> JobDetails:
+def describe(job: QueuedJob, summary: JobSummary, packed: bytes) -> JobDetails:
     """Return a job as users see it, with its whole error, and with the body or the result that is in `packed`."""
     data = unpack_data(packed)
     body = _read_body_to_show(job, data)
-    summary = asdict(replace(job.summarize(key), error=job.history.error))
+    fields = asdict(replace(summary, error=job.history.error))
     topic = job.spec.topic or UNSET
-    details = JobDetails(**summary, body=Raw(body), headers=data.headers, result=data.result, topic=topic)
+    details = JobDetails(**fields, body=Raw(body), headers=data.headers, result=data.result, topic=topic)
     shown = bytes(data.result) if isinstance(job, Done) else body
     redacted = hide_marked(shown)
     return details if redacted == shown else replace(details, redacted=Raw(redacted))

@@ -4,7 +4,9 @@ Permissions are checked on the node that a client calls, because a forwarded req
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -12,6 +14,7 @@ import covey
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.components.client.queues.bodies import MAX_STORING_BYTES, MAX_WAITING_BYTES, count_body_bytes
 from covey.components.interfaces.queue import (
+    KEY_SUBJECT,
     MAX_WAIT_SECONDS,
     SERVICE,
     Added,
@@ -46,13 +49,14 @@ from covey.components.interfaces.registry import call_registry
 from .dispatcher import MAX_STATUSES, Dispatcher
 from .done_jobs import DoneJobs
 from .findings import check_applications, check_queues, report_plain_events
+from .job_keys import NEWEST_FORMAT, read_format
 from .lanes import BULK_CHANGE_BYTES
 from .local_workers import LocalWorkers
 from .machine import Delivery, QueueMachine
 from .plain_events import PlainEvents
 from .records import Publication
 from .routing import Router
-from .storage import enable_queues
+from .storage import enable_queues, require_upgraded_nodes
 from .topics import ReservedNames, check_pattern, check_topic
 from .transactions import format_subscription_key
 
@@ -77,6 +81,7 @@ class QueueService:
         self._reserved_names = reserved_names
         self._fetch_read_grant = fetch_read_grant
         self._storing = ByteSemaphore(MAX_STORING_BYTES, MAX_WAITING_BYTES)
+        self._allows_keys = False
 
     @covey.verb(covey.Role.LOOK, together=NewJob, routine="never")
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
@@ -106,17 +111,41 @@ class QueueService:
             except covey.CoveyError as error:
                 responses[position] = error
         async with self._storing.hold(request.source, count_body_bytes(permitted.values())):
-            responses |= zip(permitted, await asyncio.gather(*map(self._write_job, permitted.values())), strict=True)
+            responses |= zip(permitted, await self._write_jobs(request, permitted.values()), strict=True)
         return [response for _, response in sorted(responses.items())]
 
-    async def _write_job(self, job: NewJob) -> Added | covey.CoveyError:
+    async def _write_jobs(self, request: covey.Request, jobs: Iterable[NewJob]) -> list[Added | covey.CoveyError]:
+        """Write jobs concurrently, but those of one key one after the other."""
+        locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+        async def write(job: NewJob) -> Added | covey.CoveyError:
+            async with locks[job.queue, job.key] if job.key else nullcontext():
+                return await self._write_job(request, job)
+
+        return await asyncio.gather(*map(write, jobs))
+
+    async def _write_job(self, request: covey.Request, job: NewJob) -> Added | covey.CoveyError:
         """Make the write that a client can make itself."""
         try:
             while (is_new := await call_registry(self._bus).add_job(**job.to_arguments())) is None:
                 await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
+                if job.key:
+                    await self.allow_keys(request)
         except covey.CoveyError as error:
             return error
         return Added(job.id, created=is_new)
+
+    @covey.verb(covey.Role.COMPONENT)
+    async def allow_keys(self, request: covey.Request) -> None:
+        """Have the dispatcher raise the format to one that has keys. Raises Refused until all nodes can read that."""
+        await self._router.enable()
+        fence = await enable_queues(self._bus)
+        if read_format(fence.value) < NEWEST_FORMAT:
+            await require_upgraded_nodes(self._bus, KEY_SUBJECT)  # A dispatcher of 0.10.0 lacks this method.
+            await self._router.route(
+                request, "allow_keys", {}, type(None), lambda dispatcher: dispatcher.require_newest_format(KEY_SUBJECT)
+            )
+        self._allows_keys = True
 
     @covey.verb(covey.Role.LOOK)
     async def subscribe(self, request: covey.Request, *, queue: QueueName, topic: Topic) -> bool:
@@ -191,6 +220,8 @@ class QueueService:
                 check_topic(event.topic, reserved_names)
                 if grant is not None:
                     grant.require("topics", event.topic)
+                if event.key and not self._allows_keys:
+                    await self.allow_keys(request)
                 valid[position] = Publication.pack(event)
             except covey.CoveyError as error:
                 responses[position] = error

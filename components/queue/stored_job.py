@@ -1,7 +1,7 @@
 """What a put stores. The registry writes it, and the dispatcher reads it. Pure: no I/O."""
 
 import msgspec
-from covey.components.interfaces.queue import Attempts, Priority, Seconds, TimeoutSeconds
+from covey.components.interfaces.queue import Attempts, OrderKey, Priority, Seconds, TimeoutSeconds
 
 
 class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -14,3 +14,7 @@ class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     attempts: Attempts | msgspec.UnsetType = msgspec.UNSET
     timeout: TimeoutSeconds | msgspec.UnsetType | None = msgspec.UNSET
     priority: Priority = 0
+    key: OrderKey | None = None
+    replace: bool = False
+    revision: int = 0
+    """The revision of the put, if a restore has written the value again under another."""

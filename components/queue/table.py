@@ -7,7 +7,7 @@ wrong clock takes a job from its worker.
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import KeysView
+from collections.abc import Callable, Collection, KeysView
 from dataclasses import dataclass, field
 
 from covey.components.interfaces.queue import (
@@ -17,6 +17,7 @@ from covey.components.interfaces.queue import (
     JobDefaults,
     JobKey,
     JobProgress,
+    JobSummary,
     State,
 )
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from .owners import Owners
 from .ranking import Ranking
 from .subscriptions import Subscriptions
 from .transactions import Changes
+from .turns import MAX_STARTABLE_RANK, Turns
 
 DEFAULT_QUOTA_BYTES = 2**30
 """Stands in for the registry's quota while no job is stored."""
@@ -54,6 +56,8 @@ class Lease:
     """The ids of the jobs that had not begun at its last exchange."""
     wants_offer: bool = False
     """Whether its last exchange left it a free slot, in which it can start a job early."""
+    kept_turns: set[tuple[str, str]] = field(default_factory=set)
+    """The key and the id of each job that was cancelled or removed while it ran, until the worker stops listing it."""
 
     @property
     def owner(self) -> str | None:
@@ -75,6 +79,7 @@ class Queue:
     """The part of `by_state` whose jobs keep failing."""
     expiring: Ranking = field(default_factory=Ranking)
     """The failed jobs that expire, by the time of their failure."""
+    turns: Turns = field(init=False)
     workers: dict[str, Lease] = field(default_factory=dict)
     is_listed: bool = True
     """Whether a new dispatcher has read all of its unfinished and cancelled jobs."""
@@ -97,6 +102,9 @@ class Queue:
     completed_total: int = 0
     failed_total: int = 0
 
+    def __post_init__(self) -> None:
+        self.turns = Turns(self.by_state["ready"])
+
     @property
     def is_finished(self) -> bool:
         """Whether the queue has no workers, and all its jobs are done or cancelled."""
@@ -112,6 +120,17 @@ class Queue:
         if state == "done":
             return self.done_count
         return len(self.by_state[state]) + (self.unlisted if state == "ready" else 0)
+
+    def list_startable(self, count: int, accepts: Callable[[str], bool] | None = None) -> list[str]:
+        """Return the ids of the first ready jobs that no key holds up, and that `accepts` admits."""
+        return self.by_state["ready"].first(count, MAX_STARTABLE_RANK, accepts)
+
+    def release_turns(self, lease: Lease, running_ids: Collection[str] = ()) -> None:
+        """Pass on the turns that were kept for a worker, except for the jobs that it still runs."""
+        for key, job_id in sorted(lease.kept_turns):
+            if job_id not in running_ids:
+                lease.kept_turns.remove((key, job_id))
+                self.turns.release(key, job_id)
 
     def find_least_busy_worker(self) -> str:
         """Return the id of the worker that has the fewest jobs. There must be one that has not left."""
@@ -229,6 +248,8 @@ class JobTable:
         self.jobs[key] = job
         self.last_number = max(self.last_number, job.spec.number)
         queue.by_state[job.state].add(job_id, job.rank)
+        if job.spec.key:
+            queue.turns.add(job_id, job)
         if job.is_failing:
             queue.failing[job.state].add(job_id, job.rank)
         if isinstance(job, Runnable) and job.body.shared:
@@ -255,6 +276,8 @@ class JobTable:
         queue = self.queues[name]
         job = self.jobs.pop(key)
         queue.by_state[job.state].remove(job_id)
+        if job.spec.key:
+            queue.turns.remove(job_id, job)
         if job.is_failing:
             queue.failing[job.state].remove(job_id)
         if isinstance(job, Runnable) and job.body.shared:
@@ -291,6 +314,12 @@ class JobTable:
         assert isinstance(job, Running)
         return job
 
+    def summarize(self, key: JobKey) -> JobSummary:
+        """Return a job as a list shows it."""
+        name, job_id = key
+        job = self.jobs[key]
+        return replace(job.summarize(key), waits_for=self.queues[name].turns.find_job_ahead(job_id, job))
+
     def rankings(self, name: str, only_failing: bool) -> dict[State, Ranking]:
         """Return a queue's jobs by state, or only those that keep failing."""
         queue = self.queues.get(name, Queue())
@@ -320,6 +349,15 @@ class JobTable:
         if isinstance(job, Done):
             self.queues[key[0]].done_count += 1
         self.mark_changed(key)
+
+    def keep_turn(self, key: JobKey) -> None:
+        """Before a job is cancelled or removed, let it keep the turn of its key for as long as its handler may run."""
+        name, job_id = key
+        job = self.jobs[key]
+        if isinstance(job, Running) and job.spec.key:
+            queue = self.queues[name]
+            queue.workers[job.holder.worker].kept_turns.add((job.spec.key, job_id))
+            queue.turns.hold(job.spec.key, job_id)
 
     def mark_unrepeatable(self, key: JobKey) -> None:
         """Set `is_unrepeatable` in a running job's history. Unlike `move`, this does not start its timeout again."""

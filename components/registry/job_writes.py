@@ -1,6 +1,7 @@
 """Turns the puts of jobs into transactions. Each creates one key, unless the job's id is taken."""
 
 import time
+from contextlib import suppress
 
 import msgspec
 from covey.bus.routine import JOB_TRACE_PREFIX
@@ -9,9 +10,18 @@ from covey.bus.values import models
 from covey.components.client.queues.bodies import compress, read_size
 from covey.components.interfaces.queue import NewJob
 from covey.components.interfaces.registry import Comparison, GetResult, Operation, WriteResult
-from covey.components.queue.job_keys import BASE_FORMAT, DONE_PREFIX, FENCE_KEY, format_key, read_format
+from covey.components.queue.job_keys import (
+    BASE_FORMAT,
+    DONE_PREFIX,
+    FENCE_KEY,
+    JOBS_PREFIX,
+    NEWEST_FORMAT,
+    format_key,
+    read_format,
+)
 from covey.components.queue.stored_job import StoredJob
-from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
+from covey.components.records.registry_keys import pack_value, unpack_value
+from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired, TooLarge
 
 from . import messages
 from .runtime.forwarding import RequestRouter
@@ -21,7 +31,17 @@ def build_transaction(job: NewJob, request: Request) -> messages.AddJob:
     """Return the transaction that adds a job. Raises TooLarge."""
     body = job.compressed_body or compress(job.body)
     read_size(body)  # This refuses a body that is too large. Only its worker looks inside.
-    stored = StoredJob(body, job.job_headers, time.time(), job.delay, job.attempts, job.timeout, job.priority or 0)
+    stored = StoredJob(
+        body,
+        job.job_headers,
+        at=time.time(),
+        delay=job.delay,
+        attempts=job.attempts,
+        timeout=job.timeout,
+        priority=job.priority or 0,
+        key=job.key or None,
+        replace=bool(job.replace),
+    )
     key = format_key((job.queue, job.id))
     compare = (Comparison(key, 0), Comparison(format_key((job.queue, job.id), DONE_PREFIX), 0))
     put = Operation("put", key, msgspec.to_builtins(stored))
@@ -46,4 +66,18 @@ async def fetch_format(engine: RequestRouter, request: Request) -> int:
 
 def choose_format(job: NewJob) -> int:
     """Return the oldest format in which a job can be put."""
-    return BASE_FORMAT
+    return NEWEST_FORMAT if job.key else BASE_FORMAT
+
+
+def keep_order(key: str, packed: bytes, revision: int) -> bytes:
+    """Return a registry value that is to be written again under another revision.
+
+    The jobs of one key run in the order of the revisions of their puts, so such a job gets that into its value.
+    """
+    if not key.startswith(JOBS_PREFIX):
+        return packed
+    value = unpack_value(packed)
+    if isinstance(value, dict) and "key" in value and "state" not in value:
+        with suppress(TooLarge):  # A value within bytes of the limit must not stop the restore.
+            return pack_value(key, {"revision": revision} | value)
+    return packed

@@ -31,7 +31,8 @@ def test_a_job_in_each_state_is_read_whole(version: str) -> None:
     stored = {key: value for key, value in stored.items() if key.startswith(JOBS_PREFIX)}
     records = {parse_key(key): decode_state(value) for key, value in stored.items()}
     assert is_whole(list(map(encode_state, records.values())), list(stored.values()))
-    assert is_whole({key[1]: as_received(describe(record, key, record.data)) for key, record in records.items()}, jobs)
+    described = {key[1]: describe(record, record.summarize(key), record.data) for key, record in records.items()}
+    assert is_whole({job_id: as_received(job) for job_id, job in described.items()}, jobs)
     assert {job["state"] for job in jobs.values()} == {"ready", "delayed", "running", "failed", "done"}
 
 

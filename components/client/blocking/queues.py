@@ -66,6 +66,8 @@ class SyncQueue(SyncPart):
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         priority: int = 0,
+        key: str | None = None,
+        replace: bool = False,
         cause: str = "",
         give_up_after: DurationLike | None = None,
     ) -> SyncJob:
@@ -74,7 +76,7 @@ class SyncQueue(SyncPart):
         def put(bus: Connection) -> Coroutine[Any, Any, Job]:
             options: dict[str, Any] = {"id": id, "delay": delay, "attempts": attempts, "timeout": timeout}
             return bus.queue(self.name).put(
-                body, **options, priority=priority, cause=cause, give_up_after=give_up_after
+                body, **options, priority=priority, key=key, replace=replace, cause=cause, give_up_after=give_up_after
             )
 
         execution = thread_execution.get()

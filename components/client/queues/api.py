@@ -208,6 +208,8 @@ class Queue:
         attempts: int = OMITTED_ATTEMPTS,
         timeout: DurationLike | None = None,
         priority: int = 0,
+        key: str | None = None,
+        replace: bool = False,
         cause: str = "",
         give_up_after: DurationLike | None = None,
     ) -> Job:
@@ -217,6 +219,9 @@ class Queue:
         `timeout` seconds each. If you omit one of these two, a worker's option of that name replaces the default.
         Ready jobs start by their `priority`, from 9 down to 0, and then oldest first. `cause` is the trace id.
 
+        The queue's jobs that share a `key` run one at a time, in the order of their puts, whatever their priority and
+        delay. `replace` also cancels those of them that wait. During an upgrade, a key raises Refused.
+
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.
         """
@@ -224,6 +229,10 @@ class Queue:
         options = _given_options(None if attempts is OMITTED_ATTEMPTS else attempts, timeout)
         if priority:
             options["priority"] = priority
+        if key is not None:
+            options["key"] = key
+        if replace:
+            options["replace"] = replace
         check_options({"delay": delay, **options} if delay else options)
         job = self.job(os.urandom(12).hex() if id is None else _check_id(id))
 

@@ -13,7 +13,7 @@ from covey.components.interfaces.queue import DURABLE_HEADER, MAX_VALUE_BYTES, S
 from covey.config.fields.quantity_text import DurationLike
 from covey.errors import CoveyError, NoSubscriber, not_run
 
-from .producer import Producer
+from .producer import Producer, check_options
 
 log = logging.getLogger(__name__)
 
@@ -32,22 +32,24 @@ class EventProducer(Producer):
     _MAX_BYTES = MAX_VALUE_BYTES
 
     async def publish(
-        self, topic: str, body: Any, cause: str, id: str | None, give_up_after: DurationLike | None
+        self, topic: str, body: Any, cause: str, id: str | None, key: str | None, give_up_after: DurationLike | None
     ) -> None:
         """Publish an event as `Connection.publish` describes. Middleware sees both steps as one event."""
-        event_id = os.urandom(12).hex() if id is None else id
+        options: dict[str, Any] = {} if key is None else {"key": key}
+        check_options(options, self._METHOD)
+        event = NewEvent(topic, os.urandom(12).hex() if id is None else id, **options)
         message = Message("event", topic, dict(explicit_headers.get()), body)
-        await self.send(message, event_id, cause, give_up_after, partial(self._store_and_send, topic, event_id))
+        await self.send(message, event.id, cause, give_up_after, partial(self._store_and_send, event))
 
     async def _store_and_send(
-        self, topic: str, id: str, headers: dict[str, str], body: msgspec.Raw, seconds: float
+        self, event: NewEvent, headers: dict[str, str], body: msgspec.Raw, seconds: float
     ) -> None:
         plain_headers = _MARK_ONLY
         if headers:
             plain_headers = headers | _MARK_ONLY
             check_headers(plain_headers)
-        await self.put(NewEvent(topic, id, body, headers), seconds)
-        await self._send_plain(topic, body, plain_headers)
+        await self.put(msgspec.structs.replace(event, body=body, job_headers=headers), seconds)
+        await self._send_plain(event.topic, body, plain_headers)
 
     async def _send_plain(self, topic: str, body: msgspec.Raw, headers: dict[str, str]) -> None:
         try:
@@ -57,7 +59,7 @@ class EventProducer(Producer):
             log.warning("the durable event %r has reached only the subscribed queues: %s", topic, error)
 
     async def _add(self, event: NewEvent, timeout: float) -> bool:
-        published = await call_queue(self._bus, timeout=timeout).publish(**msgspec.structs.asdict(event))
+        published = await call_queue(self._bus, timeout=timeout).publish(**event.to_arguments())
         if not published.queues:  # A dispatcher of 0.10.0 sets `no_subscriber` only if no queue has ever subscribed.
             message = f"no queue is subscribed to {event.topic!r}, so the event was not published"
             error = NoSubscriber(message, "check the topic, and start its subscriber first; see `covey queue ls`")

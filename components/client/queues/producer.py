@@ -22,6 +22,8 @@ from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
 from covey.bus.values.secret_values import secret_headers
 from covey.components.interfaces.queue import (
+    KEY_SUBJECT,
+    MAX_KEY_CHARACTERS,
     MAX_SECONDS,
     MAX_VALUE_BYTES,
     NO_BODY,
@@ -29,6 +31,7 @@ from covey.components.interfaces.queue import (
     Attempts,
     NewEvent,
     NewJob,
+    OrderKey,
     Priority,
     Seconds,
     TimeoutSeconds,
@@ -36,7 +39,7 @@ from covey.components.interfaces.queue import (
 )
 from covey.components.interfaces.registry import call_registry
 from covey.config.fields.quantity_text import DurationLike, to_seconds
-from covey.errors import BadArguments, CoveyError, UsageError, not_run
+from covey.errors import BadArguments, CoveyError, Refused, UsageError, not_run
 
 from .bodies import MAX_BODY_BYTES, MAX_STORING_BYTES, check_size, check_value, compress, count_body_bytes
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
@@ -60,6 +63,8 @@ _OPTIONS: dict[str, tuple[Any, str]] = {
     "attempts": (Attempts, "an integer from 1 to 1,000,000"),
     "timeout": (TimeoutSeconds, "a positive duration of at most 366 days"),
     "priority": (Priority, "an integer from 0 to 9"),
+    "key": (OrderKey, f"a string of 1 to {MAX_KEY_CHARACTERS} characters"),
+    "replace": (bool, "True or False"),
 }
 """The type of each option of a job, and how an error describes it."""
 
@@ -78,15 +83,24 @@ def logging_loss(subject: str) -> Iterator[None]:
         raise
 
 
-def check_options(options: dict[str, Any]) -> None:
+def check_options(options: dict[str, Any], method: str = "put") -> None:
     """Raise BadArguments if the node would refuse one of a job's options. Its error would name an internal method."""
     for name, value in options.items():
         annotation, description = _OPTIONS[name]
-        with _refusing_locally("put"):
+        with _refusing_locally(method):
+            if name == "replace" and "key" not in options:
+                raise BadArguments("`replace` needs a `key`", "it cancels the waiting jobs of that key")
             try:
                 msgspec.msgpack.decode(encode_item(value), type=annotation)
             except msgspec.ValidationError:
-                raise BadArguments(f"a job's `{name}` must be {description}, not {value!r}") from None
+                raise BadArguments(f"a job's `{name}` must be {description}, not {value!r:.100}") from None
+
+
+def explain_unknown_key(error: BadArguments) -> CoveyError:
+    """Return a clearer error if a node of 0.10.0 has refused the argument `key`, and otherwise the same one."""
+    if "unknown field `key`" not in error.message:
+        return error
+    return not_run(Refused(f"{KEY_SUBJECT} needs all nodes upgraded, and this one runs an older release", "upgrade it"))
 
 
 def with_body(job: NewJob, headers: dict[str, str], body: msgspec.Raw) -> NewJob:
@@ -158,7 +172,10 @@ class Producer:
         """Return whether the job is new, once it is durable. None means that a lost response has hidden that."""
         deadline = lease_clock() + seconds
         async with _storing.hold(self._bus._transports.current, count_body_bytes([job]), timeout=seconds):
-            return await self._put_until(job, deadline)
+            try:
+                return await self._put_until(job, deadline)
+            except BadArguments as error:
+                raise explain_unknown_key(error) from None
 
     async def _put_until(self, job: NewJob | NewEvent, deadline: float) -> bool | None:
         """Make the first try, and further ones if that meets an outage."""

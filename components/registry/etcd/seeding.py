@@ -13,6 +13,7 @@ from covey.components.interfaces.registry import RollbackResult
 from covey.components.records.failover import SERVICES
 from covey.components.registry.admin import generation
 from covey.components.registry.admin.safeguards import plan_safeguards
+from covey.components.registry.job_writes import keep_order
 from covey.components.registry.state.store import Store
 from covey.errors import AlreadyDefined, Busy
 
@@ -100,7 +101,8 @@ def _generate_puts(etcd: Connection, store: Store, leases: dict[str, int]) -> It
             yield etcd.put(layout.entry_name(kind, f"{entry.index:020}"), layout.entry_value(header, entry.body))
     for key, item in sorted(image.items, key=lambda pair: pair[1].mod_revision):
         attached = store.leases.attached.get(key)
-        yield etcd.put(layout.KEYS + key, layout.to_json(item.value), leases[attached] if attached else 0)
+        value = keep_order(key, item.value, item.mod_revision)
+        yield etcd.put(layout.KEYS + key, layout.to_json(value), leases[attached] if attached else 0)
         if attached:
             yield None
 

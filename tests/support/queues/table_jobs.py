@@ -14,6 +14,7 @@ def put(machine, job_id="a", queue="q", **options):
     job = NewJob(queue, job_id, **options)
     table = machine.table
     stored = StoredJob(compress(msgspec.msgpack.encode(job.body)), {}, table.now, job.delay, job.attempts, job.timeout)
+    stored = replace(stored, priority=job.priority or 0, key=job.key or None, replace=bool(job.replace))
     added = decode_job(msgspec.to_builtins(stored), 0, table.now)
     added = replace(added, spec=replace(added.spec, number=table.last_number + 1))
     key = queue, job_id

@@ -433,7 +433,7 @@ FORMAT_1 = {"state": "ready", "number": 1, "data": "gaRib2R5Bw==", "attempts": 5
 
 def test_format_1_is_read():
     record = decode_state(FORMAT_1)
-    assert as_received(describe(record, ("q", "a"), record.data)).body == 7
+    assert as_received(describe(record, record.summarize(("q", "a")), record.data)).body == 7
 
 
 @pytest.mark.parametrize("value", [7, FORMAT_1 | {"state": "new"}, FORMAT_1 | {"data": "gaRi"}])
