@@ -108,7 +108,7 @@ class HeldEvents:
             if not self._client.window.try_add(Kind.EVENT, len(frame) + len(body)):
                 break
             self._remove(node, topic)
-            outputs.append(Output(self._client.connection, Kind.EVENT, frame, body))
+            outputs.append(Output(self._client.connection, Kind.EVENT, frame, body, update=not envelope.welcome))
         return outputs
 
     def _remove(self, node: int, topic: str) -> None:

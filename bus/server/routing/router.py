@@ -19,9 +19,11 @@ from covey.bus.messages import (
     COUNTERS_TOPIC,
     GOODBYE,
     INVITE,
+    LATEST,
     MAX_NAME_LENGTH,
     MAX_SUBSCRIPTIONS,
     PASS,
+    PULL,
     READ,
     RESOLVE,
     SUBSCRIBE,
@@ -192,6 +194,10 @@ class Router:
             return []
         if envelope.topic in (SUBSCRIBE, UNSUBSCRIBE):
             return self.subscriptions.handle_subscription(client, envelope, body)
+        if envelope.topic == PULL:
+            return self.subscriptions.handle_pull(client, body)
+        if envelope.topic == LATEST:
+            return self.subscriptions.handle_latest(client, body)
         if envelope.topic == RESOLVE:
             return self.connections.resolve_name(client, body)
         if envelope.topic == CANCEL:
@@ -228,7 +234,8 @@ class Router:
             add_to_counter(self.counters, "events_missed", missed)
             if undecodable:
                 count_malformed(self.counters, "content", undecodable)
-        return self.fanout.catch_up(client) if client.missed or client.unreported else []
+        may_be_owed = client.missed or client.unreported or client in self.fanout.held
+        return self.fanout.catch_up(client) if may_be_owed else []
 
     def from_inbound_peer(
         self,
