@@ -434,7 +434,10 @@ from the first `WELCOME`, inclusive. `hello?` is not counted and resets the tota
 above what was sent are ignored.
 """
 
-FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster", "call_sockets")
+SEGMENTS = "segments"
+"""In a `Welcome` or among what a `Hello` accepts: its sender takes offers of shared memory. See `bus/segments/`."""
+
+FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster", "call_sockets", SEGMENTS)
 """What this broker announces in a `Welcome`. Clients of 0.10.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.

@@ -32,6 +32,7 @@ from covey.bus.messages import (
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
     READ,
+    SEGMENTS,
     SUBSCRIBE,
     SUBSCRIBING,
     TALLY,
@@ -46,6 +47,9 @@ from covey.bus.messages import (
     WorkerOptions,
 )
 from covey.bus.routine import CHECKS, CORE_CLIENTS, POLL_PREFIX
+from covey.bus.segments.protocol import CLOSED, OFFER, SHARED_EVENT_ENVELOPE, Reference
+from covey.bus.segments.reader import SegmentReader
+from covey.bus.segments.writer import SegmentWriter
 from covey.bus.streams import START_SUFFIX
 from covey.bus.transport.flow_control import ACK_AFTER_BYTES, ACK_AFTER_MESSAGES
 from covey.bus.transport.inproc import Pipe, listener_at
@@ -220,6 +224,7 @@ class Client:
         self._dispatcher.on_stream_calls = self._streams.handle
         self._registrar = Registrar(self._dispatcher, self._send_hello, lambda: not self._disconnected)
         self._subscriptions = Subscriptions(self._send_control, self._send_ack)
+        self._segment_reader = SegmentReader(self._send_control)
         _open_clients.add(self)
         try:
             if self._shortage:
@@ -301,6 +306,8 @@ class Client:
             await self._outbox.connection.close()
         finally:
             self._outbox.unconfirmed_sends.close()
+            self._outbox.segment_writer = None
+            self._segment_reader.forget_all()
         await notify_closed(self._middleware)
 
     def _disown(self) -> None:
@@ -758,7 +765,7 @@ class Client:
             workers=shared or msgspec.UNSET,
             cancellable=bool(self._dispatcher.services) or msgspec.UNSET,
             draining=self._registrar.draining() or msgspec.UNSET,
-            accepts=(SUBSCRIBING, TALLY, BACKLOG),
+            accepts=(SUBSCRIBING, TALLY, BACKLOG, SEGMENTS),
             cluster=self.binding.cluster_id or msgspec.UNSET,
             first_cluster=self.binding.takes_first or msgspec.UNSET,
             label=self.label or msgspec.UNSET,
@@ -823,12 +830,23 @@ class Client:
     # --- receiving ------------------------------------------------------------------------------------------
 
     def _on_message(self, envelope_frame: bytes, body: bytes | memoryview) -> None:
+        if envelope_frame == SHARED_EVENT_ENVELOPE:
+            self._on_shared_event(Reference.decode(body))
+            return
         try:
             envelope = codec.decode_envelope(envelope_frame)
         except Malformed as error:
             log.warning("dropped a message: %s", error)
             return
         self._receive(envelope, body, len(envelope_frame) + len(body))
+
+    def _on_shared_event(self, reference: Reference) -> None:
+        """Receive an event in shared memory. Flow control counts it as if it had come through the socket."""
+        size = len(reference.envelope) + reference.size
+        if (body := self._segment_reader.find_body(reference)) is not None:
+            self._receive(codec.decode_envelope(reference.envelope), body, size)
+        else:  # The subscriptions learn of the loss from the sequence numbers.
+            self._receive(codec.decode_envelope(SHARED_EVENT_ENVELOPE), b"", size)
 
     def _consume(self, envelope: Envelope, body: Any, size: int, is_late: bool = False) -> None:
         """Handle one message from the broker, and send a flow-control acknowledgement when one is due."""
@@ -920,9 +938,7 @@ class Client:
             self.read_only = bool(welcome.read_only)
             self._registrar.awaited = welcome.awaited or ()
             if isinstance(self._outbox.connection, IpcConnection):
-                self._outbox.connection.channel = welcome.channel or b""
-                if not self._is_component:  # Components tolerate the loss of their messages.
-                    self._outbox.unconfirmed_sends.watch(self._outbox.connection)
+                self._set_up_sockets(self._outbox.connection, welcome)
             self._dispatcher.cluster_id = welcome.node.cluster_id
             self._streams.welcome = welcome
             self.welcomed.set()
@@ -943,8 +959,18 @@ class Client:
                 self._dispatcher.cancel(envelope.source, call_id)
         elif envelope.topic == HELLO_WANTED:
             self._handle_hello_wanted()
+        elif envelope.topic in (OFFER, CLOSED):
+            self._segment_reader.handle_control(envelope.topic, body)
         else:
             self._subscriptions.handle_control(envelope.topic, body)
+
+    def _set_up_sockets(self, connection: IpcConnection, welcome: Welcome) -> None:
+        connection.channel = welcome.channel or b""
+        # A broker of 0.10.0 has no segments.
+        if SEGMENTS in (welcome.features or ()) and not self._outbox.segment_writer:
+            self._outbox.segment_writer = SegmentWriter(connection.put)
+        if not self._is_component:  # Components tolerate the loss of their messages.
+            self._outbox.unconfirmed_sends.watch(connection)
 
     def _handle_hello_wanted(self) -> None:
         """Handle the broker's response to each message that it has dropped because it does not know this client.
@@ -1013,6 +1039,7 @@ class Client:
         self._registrar.connection_ended()
         self._streams.break_all()
         self._outbox.discard()
+        self._segment_reader.forget_all()
         self._outbox.unconfirmed_sends.report("the broker disconnected")
         self._calls.fail_all("the broker disconnected")
 

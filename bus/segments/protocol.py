@@ -8,9 +8,6 @@ from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
 from covey.errors import Malformed
 
-FEATURE = "segments"
-"""In a `Welcome`, the broker takes offers. In the `accepts` of a `Hello`, the client does."""
-
 OFFER = "segment"
 """An `Offer`, from a publisher to the broker, or from the broker to a subscriber."""
 MAPPED = "segment_mapped"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from covey.bus.transport.free_descriptors import require_descriptors
 from covey.errors import NoDaemon
 
-from .protocol import MAPPED, STAMP_BYTES, Offer, Reference, make_stamp
+from .protocol import MAPPED, OFFER, STAMP_BYTES, Offer, Reference, make_stamp
 from .segment import SPARE_DESCRIPTORS, Segment
 
 log = logging.getLogger(__name__)
@@ -46,6 +46,13 @@ class SegmentReader:
         self._send_control = send_control
         self._mapped: dict[bytes, tuple[Segment, mmap.mmap]] = {}
 
+    def handle_control(self, topic: str, body: bytes | memoryview) -> None:
+        """Handle `OFFER` or `CLOSED`; raises Malformed. A closed segment lasts until its queued events are read."""
+        if topic == OFFER:
+            self.map(Offer.decode(body))
+        else:
+            self._mapped.pop(bytes(body), None)
+
     def map(self, offer: Offer) -> None:
         """Map a segment and tell the broker. If that fails, the broker just keeps sending bytes."""
         if len(self._mapped) >= MAX_MAPPED_SEGMENTS:
@@ -59,12 +66,8 @@ class SegmentReader:
             return
         self._send_control(MAPPED, offer.token)
 
-    def forget(self, token: bytes) -> None:
-        """Close a segment once its queued events have been read."""
-        self._mapped.pop(token, None)
-
     def forget_all(self) -> None:
-        """Like `forget`, when the connection has ended."""
+        """Treat every segment as closed, because the connection has ended."""
         self._mapped.clear()
 
     def find_body(self, reference: Reference) -> MappedBody | None:

@@ -12,10 +12,11 @@ from collections.abc import Callable
 from typing import Any
 
 from covey.bus import codec
+from covey.bus.messages import SEGMENTS
 from covey.bus.peers.endpoints import LocalClient
 from covey.errors import Malformed
 
-from .protocol import CLOSED, FEATURE, OFFER, SHARED_EVENT_ENVELOPE, Offer, Reference
+from .protocol import CLOSED, OFFER, SHARED_EVENT_ENVELOPE, Offer, Reference
 from .segment import Segment
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,11 @@ def read_if_shared(body: Any) -> Any:
 
 
 class _Source:
-    """A publisher's segment. `offered` has the subscribers that know of it, and `readers` those that have mapped it."""
+    """A publisher's segment. `offered` has the subscribers that know of it.
+
+    `readers` has those that have mapped it, each with the lowest serial that it may still get as a reference. The
+    kernel does not count a holder's locks, so nobody must get a reference twice.
+    """
 
     def __init__(self, segment: Segment, offer: Offer, uid: int) -> None:
         self.segment = segment
@@ -68,7 +73,7 @@ class _Source:
         self.next_serial = 0
         self.bodies: weakref.WeakSet[SharedBody] = weakref.WeakSet()
         self.offered: dict[int, LocalClient] = {}
-        self.readers: set[int] = set()
+        self.readers: dict[int, int] = {}
 
 
 class Relay:
@@ -109,22 +114,20 @@ class Relay:
         """Record that a subscriber has mapped a segment that it was offered."""
         source = self._by_token.get(token)
         if source and key in source.offered:
-            source.readers.add(key)
+            source.readers.setdefault(key, 0)
 
-    def prepare_update(self, subscriber: LocalClient, envelope: bytes, body: SharedBody) -> tuple[bytes, bytes]:
-        """Return the message with a new event for a subscriber, whose window has counted it.
-
-        A lock is not counted, so a subscriber must get each reference only once. A repeated event is sent as bytes.
-        """
+    def prepare_message(self, subscriber: LocalClient, envelope: bytes, body: SharedBody) -> tuple[bytes, bytes]:
+        """Return the message with an event for a subscriber, whose window has counted it."""
         key = subscriber.connection.key
         source = self._by_token.get(body.reference.token)
-        if source is None or subscriber.uid != source.uid or FEATURE not in subscriber.accepts:
+        if source is None or subscriber.uid != source.uid or SEGMENTS not in subscriber.accepts:
             return envelope, body.read()
         if key not in source.offered:
             source.offered[key] = subscriber
             self._send_control(subscriber, OFFER, codec.encode(source.offer))
-        if key not in source.readers:
+        if key not in source.readers or body.reference.serial < source.readers[key]:
             return envelope, body.read()
+        source.readers[key] = body.reference.serial + 1
         assert subscriber.window
         sent_messages, _ = subscriber.window.totals
         self._unacknowledged.setdefault(key, deque()).append((sent_messages, body))
@@ -143,14 +146,19 @@ class Relay:
         self._unacknowledged.pop(key, None)
         for source in self._by_token.values():
             source.offered.pop(key, None)
-            source.readers.discard(key)
+            source.readers.pop(key, None)
         if key in self._by_publisher:
             self._close(self._by_publisher.pop(key))
+
+    def close(self) -> None:
+        """Close all segments."""
+        for key in list(self._by_publisher):
+            self.remove_client(key)
 
     def _close(self, source: _Source) -> None:
         token = source.offer.token
         del self._by_token[token]
-        for key in source.readers & self._unacknowledged.keys():
+        for key in source.readers.keys() & self._unacknowledged.keys():
             others = (entry for entry in self._unacknowledged[key] if entry[1].reference.token != token)
             self._unacknowledged[key] = deque(others)
         for body in source.bodies:  # These are the retained events.

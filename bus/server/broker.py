@@ -140,7 +140,7 @@ class Broker:
         self._lost_sends.close()
         if self._started:
             listeners.pop(self.endpoint, None)
-            self.local.sockets.close()
+            self.local.close()
 
     def configure(
         self,

@@ -83,11 +83,16 @@ class LocalSide:
         """The number of SUB sockets connected to `events.sock`."""
         return len(self.sockets.publisher.blocked)
 
+    def close(self) -> None:
+        """Close all sockets and segments."""
+        self.sockets.close()
+        self._segments.close()
+
     def send(self, key: int, envelope_frame: bytes, body: Any, is_update: bool) -> None:
         """Send a message to a client, unless it has gone."""
         if type(body) is SharedBody:
-            if is_update and (client := self._router.clients.get(key)):
-                envelope_frame, body = self._segments.prepare_update(client, envelope_frame, body)
+            if client := self._router.clients.get(key):
+                envelope_frame, body = self._segments.prepare_message(client, envelope_frame, body)
             else:
                 body = body.read()
         self.sockets.put(key, envelope_frame, body, is_update)

@@ -26,6 +26,7 @@ from covey.bus.messages import (
     size_class,
 )
 from covey.bus.rpc.header_context import NO_HEADERS
+from covey.bus.segments.writer import MIN_SHARED_BYTES, SegmentWriter
 from covey.bus.transport.inproc import Pipe
 from covey.bus.transport.ipc import IpcConnection
 from covey.bus.transport.priorities import is_for_user, is_urgent, mixed_topic
@@ -211,6 +212,8 @@ class Outbox:
     def __init__(self, connection: IpcConnection | Pipe, sequences: dict[str, tuple[int, int]]) -> None:
         self.connection = connection
         self.unconfirmed_sends = UnconfirmedSends()
+        self.segment_writer: SegmentWriter | None = None
+        """Set while the client is connected to a broker that takes large events in shared memory."""
         self._sequences = sequences
         self._loop = asyncio.get_running_loop()
         self._request_batches: dict[str, Batch] = {}
@@ -386,7 +389,8 @@ class Outbox:
             self.connection.put(codec.encode_envelope(envelope), item)
 
     def discard(self) -> None:
-        """Drop the open batches after a disconnect."""
+        """Drop the open batches after a disconnect, and the segment, which was that connection's."""
+        self.segment_writer = None
         for entry in self._take_open_batches():
             if isinstance(entry, Batch):
                 self._consume_sequence(entry)  # The gap in the sequence numbers tells subscribers about the loss.
@@ -477,6 +481,9 @@ class Outbox:
             except (TooLarge, UsageError) as error:
                 log.warning("dropped a reply to '%.40s': %s", batch.variant[1], error)
                 return
+        if self.segment_writer and batch.sequence and len(batch.items[0]) >= MIN_SHARED_BYTES:
+            self.segment_writer.send(*message)
+            return
         self.connection.put(*message)
         self._count_sends(batch)
 

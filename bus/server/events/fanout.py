@@ -31,6 +31,7 @@ from covey.bus.messages import (
 )
 from covey.bus.peers.endpoints import Endpoint, LocalClient, Output, broker_message
 from covey.bus.peers.session import PEER_TIMEOUT_SECONDS
+from covey.bus.segments.relay import read_if_shared
 from covey.bus.transport.compression import compress
 from covey.errors import Overloaded, TooLarge, UsageError
 
@@ -452,6 +453,7 @@ def _encode_event_envelope(envelope: Envelope) -> bytes:
 
 def _compress_for_peer(envelope: Envelope, frame: bytes, body: Any) -> tuple[bytes, Any]:
     """Return an event's envelope frame and body for another node, compressed if that makes it smaller."""
+    body = read_if_shared(body)
     if not envelope.compressed:
         body, is_compressed = compress(body)
         if is_compressed:

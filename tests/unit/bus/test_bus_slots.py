@@ -1,0 +1,48 @@
+"""The slots of a segment, under random sizes and readers."""
+
+import random
+from itertools import pairwise
+
+import pytest
+from covey.bus.segments.slots import ALIGNMENT_BYTES, MAX_RECLAIM_ATTEMPTS, Slot, Slots
+from support.seeds import random_seeds
+
+CAPACITY = 100 * ALIGNMENT_BYTES
+
+
+def take(slots: Slots, size: int, held: set[Slot]) -> Slot | None:
+    slots.reclaim(lambda slot: slot not in held)
+    if slot := slots.find_room(size):
+        slots.occupy(slot)
+        held.add(slot)
+    return slot
+
+
+@pytest.mark.parametrize("seed", random_seeds(5))
+def test_a_held_slot_is_never_given_out_again_and_all_room_returns(seed: int) -> None:
+    rng = random.Random(seed)
+    slots = Slots(CAPACITY)
+    held: set[Slot] = set()
+    serials = []
+    for _ in range(500):
+        size = rng.randint(1, rng.choice((CAPACITY // 30, CAPACITY // 3)))
+        if slot := take(slots, size, held):
+            assert slot.start >= 0 and slot.start + size <= slot.end <= CAPACITY
+            serials.append(slot.serial)
+        assert all(first.end <= second.start for first, second in pairwise(sorted(held)))
+        held -= {slot for slot in sorted(held) if rng.random() < 0.05}
+    assert serials == list(range(len(serials)))
+    assert any(take(slots, CAPACITY, set()) for _ in range(100 // MAX_RECLAIM_ATTEMPTS + 1))
+
+
+def test_a_reader_that_keeps_up_needs_one_slot() -> None:
+    slots = Slots(CAPACITY)
+    assert {take(slots, 5000, set()).start for _ in range(50)} == {0}
+
+
+def test_the_slots_of_a_stopped_reader_do_not_keep_others_from_being_reused() -> None:
+    slots = Slots(CAPACITY)
+    stuck: set[Slot] = set()
+    for _ in range(80):
+        take(slots, 1, stuck)
+    assert all(take(slots, 1, set(stuck)) for _ in range(500))
