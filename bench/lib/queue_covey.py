@@ -1,4 +1,4 @@
-"""A covey cluster with one job queue, for queues.py, queue_pause.py and checks/queue_backlog.py."""
+"""A covey cluster with one job queue, for queues.py, queue_pause.py and checks/queue_*.py."""
 
 import asyncio
 import random

@@ -62,6 +62,7 @@ suite_etcd() {
 suite_queue() {
     COVEY_QUEUE_SEED=$SEED pytest -v --tb=short -n 2 tests/cluster/test_queue_faults.py
     python bench/checks/queue_backlog.py
+    python bench/checks/queue_keys.py
 }
 
 ## Handlers of each kind with Django, SQLAlchemy, polars, scikit-learn and other libraries (PostgreSQL; minutes)

@@ -1,4 +1,7 @@
-"""The promises about when a job starts: priority holds for every put that has returned, and one attempt is one run."""
+"""The promises about when a job starts.
+
+Priority holds for every put that has returned, the jobs of a key take turns, and one attempt is one run.
+"""
 
 import asyncio
 from collections import Counter
@@ -39,6 +42,33 @@ class JobStarts(Area):
                 await asyncio.sleep(WORK_SECONDS)
             if started != ["plain", "urgent"] * BACKLOG and self.world.is_calm_since(started_at - GRACE_SECONDS):
                 self.world.report("priority-ignored", f"the jobs started in the order {started}")
+        await self.repair()
+
+    @step("locks", node=NODES, other=NODES, replaces=(False, True))
+    async def put_jobs_with_a_key(self, node: str, other: str, replaces: bool) -> None:
+        """Put jobs of one key through two nodes, each of which has a worker. Every first attempt asks for a retry."""
+        await self.repair()
+        started_at = self.world.now()
+        queues = [self.world.buses[each].queue(QUEUE) for each in (node, other)]
+        steps = []
+
+        async def handle(number: int, job: covey.RunningJob) -> None:
+            steps.append(number)
+            await asyncio.sleep(0.05)
+            steps.append(number)
+            if job.attempt == 1:
+                raise covey.Retry("once more", after=0.1)
+
+        with suppress(covey.CoveyError):  # A node is down.
+            for number in range(BACKLOG):
+                is_replacing = replaces and number == BACKLOG // 2
+                last = await queues[number % 2].put(number, key="k", priority=number, replace=is_replacing)
+            async with queues[0].work(handle, concurrency=2), queues[1].work(handle, concurrency=2):
+                with suppress(covey.Timeout):
+                    await last.result(TAKEOVER_SECONDS)
+            expected = [number for number in range(BACKLOG // 2 if replaces else 0, BACKLOG) for _ in range(4)]
+            if steps != expected and self.world.is_calm_since(started_at - GRACE_SECONDS):
+                self.world.report("key-out-of-order", f"the attempts began and ended in the order {steps}")
         await self.repair()
 
     @step("locks", node=NODES, successor=NODES, is_drained=(True, False))
