@@ -437,7 +437,17 @@ above what was sent are ignored.
 SEGMENTS = "segments"
 """In a `Welcome` or among what a `Hello` accepts: its sender takes offers of shared memory. See `bus/segments/`."""
 
-FEATURES = ("cancel", "workers", "uncompressed", "cluster", "streams", "first_cluster", "call_sockets", SEGMENTS)
+FEATURES = (
+    "cancel",
+    "workers",
+    "uncompressed",
+    "cluster",
+    "streams",
+    "first_cluster",
+    "call_sockets",
+    LATEST,
+    SEGMENTS,
+)
 """What this broker announces in a `Welcome`. Clients of 0.10.0, and those that follow its manual, look for these."""
 
 # The topics of the events that every broker publishes about itself.

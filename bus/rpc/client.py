@@ -29,6 +29,7 @@ from covey.bus.messages import (
     GOODBYE,
     HELLO,
     HELLO_WANTED,
+    LATEST,
     MAX_NAME_LENGTH,
     MAX_TIMEOUT_SECONDS,
     READ,
@@ -76,7 +77,9 @@ from .call_transport import LoopTransport, ThreadTransports
 from .calls.batching import Outbox
 from .calls.kept_replies import convert_result
 from .calls.pending_calls import PendingCalls
-from .events.subscription import Subscription, Subscriptions, wildcard_hint
+from .events.latest import LatestReceiver
+from .events.room import EventRoom
+from .events.subscription import Receiver, Subscription, Subscriptions, wildcard_hint
 from .header_context import clear_headers, current_headers, explicit_headers, housekeeping, skips_middleware
 from .local_endpoint import find_endpoint
 from .middleware import Message, Middleware, Wrapping, notify_closed, select_middleware
@@ -211,6 +214,7 @@ class Client:
         """Connect and wait for the broker's welcome; raises NoDaemon, NameTaken, Denied, WrongCluster."""
         self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(self._open_transport(), self._sequences)
+        self._event_room = EventRoom(self._outbox)
         self._inbox = Inbox(self._consume, self._outbox.connection.read_ahead)
         self._receive = self._inbox.put if self._is_component else self._consume
         self._calls = PendingCalls(
@@ -517,8 +521,8 @@ class Client:
 
         Requires the operator role or the topic in an application's `topics`; topics such as `registry.*` are reserved
         for components. Events are not acknowledged: a rejection is logged and counted, and `flush` or `close` raises
-        Denied. Raises Overloaded if the broker is not reading. A publisher in a tight loop should yield to the event
-        loop regularly.
+        Denied. If the broker has yet to read many earlier messages, this waits for room, and raises Overloaded after
+        10 s. It never waits for a subscriber. A publisher in a tight loop should yield to the event loop regularly.
 
         With `durable`, first wait until the event is stored as a job in every queue that has subscribed to its topic.
         A queue that still has this topic's event `id` does not get it again. `key`, `give_up_after` and the errors are
@@ -548,11 +552,20 @@ class Client:
                     items.append(item)
                     batch.size = size
                     return
+        has_waited = False
         try:
-            self._outbox.add(EVENT, "", topic, self._encode(topic, body), 0, cause, headers=headers)
+            item = self._encode(topic, body)
+            if self._event_room.is_short and not self._is_component:  # A component's protocols must not stall.
+                has_waited = True
+                async with self._event_room.waiting(DEFAULT_TIMEOUT_SECONDS):
+                    self._check_connected()
+                    self._outbox.add(EVENT, "", topic, item, 0, cause, headers=headers)
+            else:
+                self._outbox.add(EVENT, "", topic, item, 0, cause, headers=headers)
         except CoveyError as error:
             _mark_unsent(error, topic)
-            if not self._waits_after(error):
+            is_out_of_time = has_waited and isinstance(error, Overloaded)
+            if is_out_of_time or not self._waits_after(error):
                 raise
             await self._publish_wrapped(topic, body, cause)
 
@@ -571,12 +584,15 @@ class Client:
         """Whether to wait after a first attempt to send or publish. That attempt takes the plain, faster path."""
         return self.waits_for_ready and error.is_transient and not skips_middleware.get()
 
-    def subscribe(self, topic: str, *, node: int | str | None = None) -> Subscription:
+    def subscribe(self, topic: str, *, node: int | str | None = None, latest: bool = False) -> Subscription:
         """Return an async iterator over the events of a topic, or of all topics that match `prefix.*`.
 
         `node` is the name or number of the publishing node (default: this node), or "all" for every node, including
         those that are defined later. Retained events come first, marked `welcome`: the last one of each connected
-        publisher, and of a disconnected one unless a newer event exists.
+        publisher, and of a disconnected one unless a newer event exists. They come oldest first.
+
+        With `latest`, each read returns the newest event of a topic, and the topics take turns. The events that a slow
+        reader skips do not count as `missed`.
 
         Requires the operator role, or an application whose `topics` cover the whole pattern. Otherwise, and once that
         permission is withdrawn, the subscription raises Denied.
@@ -588,7 +604,7 @@ class Client:
             raise UsageError(f"a subscription needs a node name or number, not {node!r}", "see `covey node ls`")
         if hint := wildcard_hint(topic):
             warnings.warn(hint, stacklevel=2)
-        subscription = self._subscriptions.add(topic, node or 0)
+        subscription = self._subscriptions.add(topic, node or 0, LatestReceiver if latest else Receiver)
         if not skips_middleware.get():
             subscription.middleware = self._incoming
         return subscription
@@ -716,7 +732,7 @@ class Client:
         if self._is_inherited:
             raise inherited_error()
 
-    def _encode(self, topic: str, value: Any) -> bytes:
+    def _check_connected(self) -> None:
         if self._disconnected or self._closed:
             self._check_process()
             if shortage := self._shortage:
@@ -727,6 +743,10 @@ class Client:
             )
         if self.binding.is_suspended:
             raise self.binding.error()
+
+    def _encode(self, topic: str, value: Any) -> bytes:
+        if self._disconnected or self._closed or self.binding.is_suspended:  # A call for each message would cost more.
+            self._check_connected()
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
@@ -942,6 +962,7 @@ class Client:
             self._dispatcher.cluster_id = welcome.node.cluster_id
             self._streams.welcome = welcome
             self.welcomed.set()
+            self._subscriptions.can_pull = LATEST in (welcome.features or ())
             self._subscriptions.configure(welcome.node.number, welcome.node.cluster_id)
             self._follow_cluster(welcome)
             if self._is_reregistering and not (welcome.unsolicited or self.binding.is_suspended):

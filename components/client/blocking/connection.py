@@ -36,7 +36,7 @@ from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import ConnectionLost, CoveyError, Denied, Overloaded
 
 from .direct_calls import DirectCalls
-from .iterators import SyncGroup, SyncGroupEvents, SyncSubscription
+from .iterators import SyncGroup, SyncGroupEvents, SyncLatestSubscription, SyncSubscription
 from .locks import SyncLease, SyncLock
 from .loop_thread import LoopThread, SharedLoop
 from .mapping import SyncRegistryMapping
@@ -332,13 +332,14 @@ class SyncConnection(SyncForm, BlockingCaller):
         result: T = self._loop.run(function, self._bus)
         return result
 
-    def subscribe(self, topic: str, *, node: int | str | None = None) -> SyncSubscription:
+    def subscribe(self, topic: str, *, node: int | str | None = None, latest: bool = False) -> SyncSubscription:
         """Return an iterator over the events of a topic, or of all topics that match `prefix.*`.
 
         It returns once the subscription is confirmed, and raises the errors of `Subscription.ready`.
         """
         loop, bus = self._current()
-        return SyncSubscription(loop, loop.run(lambda: bus.subscribe(topic, node=node).__aenter__()))
+        events = loop.run(lambda: bus.subscribe(topic, node=node, latest=latest).__aenter__())
+        return SyncLatestSubscription(loop, events) if latest else SyncSubscription(loop, events)
 
     @contextmanager
     def serve(

@@ -9,6 +9,8 @@ from covey.bus.rpc.events.subscription import Event, Subscription, take_arrived
 from covey.bus.rpc.services.handler_threads import HandlerThreads
 from covey.components.client.groups import Group, GroupEvent, GroupEvents, GroupProposal
 from covey.components.interfaces.groups import GroupMember
+from covey.config.fields.quantity_text import DurationLike
+from covey.errors import ConnectionLost
 
 from .loop_thread import LoopThread, SyncIterator
 from .methods import Forwarded, SyncForm, make_blocking
@@ -40,6 +42,23 @@ class SyncSubscription(_SyncEvents[Event]):
     def close(self) -> None:
         """Unsubscribe and end the iteration."""
         self._loop.clean_up(self._events.aclose)
+
+
+class SyncLatestSubscription(SyncSubscription):
+    """A subscription with `latest=True`. It fetches nothing in the background, because that event would grow old."""
+
+    def get(self, timeout: DurationLike | None = None) -> Event:
+        """Return the next event; raises Timeout after `timeout` seconds, and StopIteration at the end."""
+        self._loop.check_process()
+        try:
+            event: Event = self._loop.run(self._events.get, timeout)
+        except StopAsyncIteration:
+            raise StopIteration from None
+        except ConnectionLost:
+            if self._loop.is_closed:
+                raise StopIteration from None
+            raise
+        return event
 
 
 class SyncGroupEvents(_SyncEvents[GroupEvent]):
