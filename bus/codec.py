@@ -155,8 +155,12 @@ def encode_item(value: Any, encode: Callable[[Any], bytes] = encode) -> bytes:
     except UnicodeEncodeError, OverflowError, RecursionError:
         data = _encode_or_explain(value, encode)  # This raises the error as a CoveyError.
     if len(data) > MAX_BODY_BYTES:
-        raise TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")
+        raise _too_large_error(data)
     return data
+
+
+def _too_large_error(data: bytes) -> TooLarge:
+    return TooLarge(f"a body of {len(data)} bytes, at most {MAX_BODY_BYTES} are allowed", "send it in parts")
 
 
 def topic_prefixes(built_in: tuple[str, ...]) -> tuple[str, ...]:
@@ -174,14 +178,20 @@ def encode_with_secrets(value: Any, topic: str = "", own_topics: tuple[str, ...]
     also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
     `own_topics` has their `topic_prefixes`.
     """
-    try:
-        if "numpy" not in sys.modules:
-            return encode_item(value)
-        return encode_item(value, _encode_plain_data if topic.startswith(own_topics) else _encode_with_arrays)
+    encode_value = encode
+    if "numpy" in sys.modules:
+        encode_value = _encode_plain_data if topic.startswith(own_topics) else _encode_with_arrays
+    try:  # This runs twice for every call, so it does without `encode_item`.
+        data = encode_value(value)
+    except UnicodeEncodeError, OverflowError, RecursionError:
+        data = _encode_or_explain(value, encode_value)  # This raises the error as a CoveyError.
     except TypeError:
         if topic.startswith(own_topics):
             raise
         return encode_item(value, _encode_secrets)
+    if len(data) > MAX_BODY_BYTES:
+        raise _too_large_error(data)
+    return data
 
 
 def _convert_to_plain_data(value: Any) -> Any:

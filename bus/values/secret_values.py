@@ -27,6 +27,7 @@ MAX_SCANNED_VALUES = 100_000
 """The values of one item that are searched for marks. The broker is blocked meanwhile."""
 
 _STRING_MARK, _BINARY_MARK = b"\xdb\x00\x00", b"\xc6\x00\x00"
+_STRING_32, _BINARY_32 = _STRING_MARK[0], _BINARY_MARK[0]
 _PLACEHOLDERS = {
     _STRING_MARK: msgspec.msgpack.encode(REDACTED),
     _BINARY_MARK: msgspec.msgpack.encode(REDACTED.encode()),
@@ -64,6 +65,9 @@ def decode_redacted(item: bytes | msgspec.Raw) -> Any:
 
 def remember_marked(item: bytes) -> None:
     """Have this process redact the secrets of an item from its error messages."""
+    # This runs for every request, and the search for one byte is many times as fast as that for a mark.
+    if _STRING_32 not in item and _BINARY_32 not in item:
+        return
     if _STRING_MARK not in item and _BINARY_MARK not in item:
         return
     for part in islice(_split(item), MAX_SCANNED_VALUES):

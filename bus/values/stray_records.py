@@ -7,6 +7,7 @@ Nothing is copied or changed.
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cache, cached_property, partial
+from itertools import chain
 from typing import Any, get_args
 
 from . import registered_types
@@ -84,14 +85,27 @@ class _Place:
     def _check_each(self, values: Iterable[Any]) -> None:
         if _SCALARS.issuperset(map(type, values)):
             return
-        for cls in set(map(type, values)) - _SCALARS:
-            if check_parts := self._find_check(cls):
-                for value in values:
-                    if type(value) is cls:
-                        check_parts(value)
+        classes = set(map(type, values))
+        for cls in classes - _SCALARS:
+            check_parts = self._find_check(cls)
+            if check_parts is None:
+                continue
+            alike = values if len(classes) == 1 else [value for value in values if type(value) is cls]
+            if check_parts == self._refuse or not _hold_only_scalars(cls, alike):
+                for value in alike:
+                    check_parts(value)
 
     def _refuse(self, value: Any) -> None:
         raise make_mismatch(value, self._members, [])
+
+
+def _hold_only_scalars(cls: type, values: Iterable[Any]) -> bool:
+    """Whether values of one class are plain containers of scalars. It spares a table the calls for each row."""
+    if cls is dict:
+        values = map(dict.values, values)
+    elif cls is not list and cls is not tuple:
+        return False
+    return _SCALARS.issuperset(map(type, chain.from_iterable(values)))
 
 
 def _place_fields(records: list[Any], is_in_model: bool) -> dict[str, _Place]:

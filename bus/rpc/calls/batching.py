@@ -75,8 +75,9 @@ class Batch:
 
     `variant` is the kind, topic, cluster and timeout of the first item. In a mixed batch, `variants` numbers the
     distinct ones. `size` and `text_size` are the bytes added to the body and to the envelope. An `is_plain` batch has
-    no per-item envelope fields except ids. `headers` are those of the first item, and `item_headers` is empty until
-    another item has different ones.
+    no per-item envelope fields except ids, and had room for another item like the last one that `add` got. The fast
+    path of `publish` would otherwise encode each large event twice. `headers` are those of the first item, and
+    `item_headers` is empty until another item has different ones.
     """
 
     __slots__ = (
@@ -151,7 +152,8 @@ class Batch:
             self.item_headers = [self.headers] * count + [headers]
         self.items.append(item)
         self.size += len(item)
-        self.is_plain = not (self.variants or self.causes or self.request_ids or self.item_headers)
+        has_item_fields = self.variants or self.causes or self.request_ids or self.item_headers
+        self.is_plain = not has_item_fields and self.size + len(item) < MAX_BATCH_BYTES
 
     def encode(self) -> tuple[bytes, bytes]:
         """Return envelope and body."""

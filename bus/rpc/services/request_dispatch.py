@@ -150,8 +150,10 @@ class RequestDispatcher:
                 _check_size(envelope, body)
             body = codec.unpack_body(body, envelope.compressed)
             decoded = verb.decode_arguments(body, envelope.count)
-            if not self._is_component:  # covey's own services are sent no secrets.
-                _remember_secrets(service, body)
+            # covey's own services are sent no secrets. Searching for them takes up to 1 ms per MiB, which only a
+            # service that expects secrets spends on a large body.
+            if not self._is_component and (len(body) <= codec.MAX_BATCH_BYTES or service.secret_arguments):
+                remember_marked(bytes(body))
         except CoveyError as error:
             self.reject(envelope, error)
             return
@@ -587,11 +589,14 @@ class RequestDispatcher:
 
     def _send_response(self, envelope: Envelope, index: int, kind: Kind, item: bytes) -> None:
         number = envelope.ids[index] if envelope.ids else 0
-        causes = envelope.causes or ("",)
-        cause = causes[index] if len(causes) > 1 else causes[0]
-        mark = self._marks.get(envelope.topic, "")
-        if mark == CHECKS and envelope.role != COMPONENT:  # A mark takes time, and this one says nothing about a user.
-            mark = ""
+        cause = mark = ""
+        if causes := envelope.causes:
+            cause = causes[index] if len(causes) > 1 else causes[0]
+        if envelope.topic in self._marks:
+            mark = self._marks[envelope.topic]
+            # A mark takes time, and this one says nothing about a user.
+            if mark == CHECKS and envelope.role != COMPONENT:
+                mark = ""
         # A one-way request has the number 0. Its error has no destination, and is sent only for the broker to count.
         self._outbox.add(kind, envelope.source if number else "", envelope.topic, item, number, cause, mark)
 
@@ -607,13 +612,6 @@ def _withdraw_unstarted(requests: dict[int, _Running]) -> set[int]:
         if execution and execution.withdraw():
             unstarted.add(number)
     return unstarted
-
-
-def _remember_secrets(service: Service, body: bytes | memoryview) -> None:
-    """Have the secrets of a request redacted from the errors that quote them."""
-    # Searching takes about 1 ms per MiB, which only a service that expects secrets spends on a large body.
-    if len(body) <= codec.MAX_BATCH_BYTES or service.secret_arguments:
-        remember_marked(bytes(body))
 
 
 def _check_size(envelope: Envelope, body: bytes | memoryview) -> None:

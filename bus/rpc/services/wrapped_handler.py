@@ -26,8 +26,8 @@ class NotStarted(msgspec.Struct, frozen=True):
 
 def encode_result(verb: Verb | None, result: Any, topic: str) -> bytes:
     """Return the bytes of a method's result, with only what its annotation declares."""
-    if verb and verb.limit_result and not verb.is_stream:  # A stream's annotation is about its items.
-        result = verb.limit_result(result)
+    if verb and (limit := verb.limit_result) and not verb.is_stream:  # A stream's annotation is about its items.
+        result = limit(result)
     return encode_with_secrets(result, topic)
 
 

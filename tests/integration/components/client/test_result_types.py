@@ -273,6 +273,8 @@ def test_a_record_is_refused_wherever_the_annotation_has_none(record: Any) -> No
         *((each, record) for each in (str, None, int | None, dict[str, Any], list[str], Literal["a"])),
         *((each, [record]) for each in (str, list[str], tuple[str, ...])),
         (dict[str, list[int]], {"a": [1, record]}),
+        (list[dict[str, int]], [{"a": 1}, {"a": 2, "b": record}]),
+        (list[list[int]], [[1], (2,), None, (3, [record])]),
         (tuple[User, str], (STORED, record)),
         (Person, Person(record)),
         (Named, {"name": record}),
@@ -310,7 +312,15 @@ def test_plain_mismatches_and_open_annotations_are_sent(declared: Any, value: An
 @pytest.mark.parametrize("base", [User, Custom])
 @pytest.mark.parametrize(
     ("field_type", "content"),
-    [(User, ROW), (User | None, ROW), (list[User], [ROW]), (dict[str, Person], {"a": ROW}), (Member, ROW), (str, ROW)],
+    [
+        (User, ROW),
+        (User | None, ROW),
+        (list[User], [ROW]),
+        (list[User], [{"password": "hunter2"}]),
+        (dict[str, Person], {"a": ROW}),
+        (Member, ROW),
+        (str, ROW),
+    ],
 )
 def test_an_unvalidated_dict_in_a_models_field_is_refused(base: Any, field_type: Any, content: Any) -> None:
     config = {"arbitrary_types_allowed": True}
