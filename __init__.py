@@ -7,6 +7,7 @@ if TYPE_CHECKING:
     from . import errors as errors
     from . import testing as testing
     from .apps.app import App as App
+    from .apps.job_handler import JobDecorator as JobDecorator
     from .apps.job_handler import JobHandler as JobHandler
     from .bus.backoff import backoff as backoff
     from .bus.lease_clock import lease_clock as lease_clock
@@ -63,8 +64,8 @@ if TYPE_CHECKING:
     from .components.client.locks.client import Lock as Lock
     from .components.client.locks.queue import LockHolder as LockHolder
     from .components.client.locks.queue import lock_prefix as lock_prefix
-    from .components.client.queues.api import Job as Job
     from .components.client.queues.api import Queue as Queue
+    from .components.client.queues.job import Job as Job
     from .components.client.queues.job_function import RunningJob as RunningJob
     from .components.client.queues.stages import report_stage as report_stage
     from .components.client.registry.api import Registry as Registry
@@ -93,6 +94,7 @@ if TYPE_CHECKING:
     from .components.interfaces.nodes import NodeDetails as NodeDetails
     from .components.interfaces.nodes import NodeState as NodeState
     from .components.interfaces.nodes import UndefinedNode as UndefinedNode
+    from .components.interfaces.queue import JobProgress as JobProgress
     from .components.interfaces.queue import JobSummary as JobSummary
     from .components.interfaces.registry import RegistryEntry as RegistryEntry
     from .components.operations.blocking import SyncCluster as SyncCluster
@@ -162,7 +164,7 @@ __version__ = "0.11.0"
 
 _HOMES: dict[str, str] = {
     "App": "apps.app",
-    "JobHandler": "apps.job_handler",
+    **dict.fromkeys(("JobDecorator", "JobHandler"), "apps.job_handler"),
     "HandlerSignature": "components.client.handler_signature",
     "to_seconds": "config.fields.quantity_text",
     "EventFailures": "components.client.event_failures",
@@ -201,9 +203,10 @@ _HOMES: dict[str, str] = {
     **dict.fromkeys(("SyncCluster", "SyncNodes"), "components.operations.blocking"),
     **dict.fromkeys(("SyncLease", "SyncLock"), "components.client.blocking.locks"),
     "SyncIterator": "components.client.blocking.loop_thread",
-    **dict.fromkeys(("Queue", "Job"), "components.client.queues.api"),
+    "Queue": "components.client.queues.api",
+    "Job": "components.client.queues.job",
     **dict.fromkeys(("SyncQueue", "SyncJob"), "components.client.blocking.queues"),
-    "JobSummary": "components.interfaces.queue",
+    **dict.fromkeys(("JobProgress", "JobSummary"), "components.interfaces.queue"),
     "report_stage": "components.client.queues.stages",
     "RunningJob": "components.client.queues.job_function",
     **dict.fromkeys(("Group", "GroupEvent", "GroupEvents", "GroupProposal"), "components.client.groups"),

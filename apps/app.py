@@ -11,7 +11,7 @@ import covey
 
 from .asgi import running_in_server
 from .copy import Copy, Handlers
-from .job_handler import JobHandler, add_put
+from .job_handler import JobDecorator, add_put
 from .jobs import QueuePlan
 from .parameters import check_parameters
 from .process import run_until_signal
@@ -101,7 +101,7 @@ class App:
 
         return register
 
-    def job[Function: Callable[..., Any]](
+    def job(
         self,
         queue: str,
         *,
@@ -109,11 +109,11 @@ class App:
         timezone: str | tzinfo | None = None,
         every: float | timedelta | str | None = None,
         **options: Any,
-    ) -> Callable[[Function], JobHandler[Function]]:
+    ) -> JobDecorator:
         """Run the jobs of a queue. The function's parameters and `options` are those of `Queue.work`.
 
         `FUNCTION.put(bus, body)` then adds a job, as `Queue.put` does and with its options. It raises BadArguments if
-        the body does not fit the function's annotation.
+        the body does not fit the function's annotation. The job's `result` is converted to the function's return type.
 
         With `cron` or `every`, the app also adds a job without a body for each slot, once in the cluster. `cron` is in
         UTC unless `timezone` is another zone's name or `ZoneInfo`. `every` is seconds, a `timedelta` or a text: "5m".
@@ -121,7 +121,7 @@ class App:
         _require_name(queue, '@app.job("QUEUE")')
         schedule = make_schedule(cron, timezone, every)
 
-        def register(function: Function) -> JobHandler[Function]:
+        def register(function: Callable[..., Any]) -> Any:
             check_parameters(function, "job", is_empty=schedule is not None)
             plan = self._plan(queue)
             plan.add(None, function, options)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import covey
 import msgspec
 
-from .unhandled import make_unhandled_error
+from .unhandled import UnfitBody
 
 Function = Callable[..., Any]
 
@@ -138,7 +138,7 @@ class BodyHandler:
     def call(self, body: Any, context: object) -> Any:
         """Validate the body, and call the function on this thread.
 
-        An event's invalid body raises BadArguments. A job's raises the error that `unhandled` acts on.
+        An event's invalid body raises BadArguments. A job's raises `UnfitBody`.
         """
         result = self._call_function(body, context)
         if self._limit_result is None:
@@ -155,7 +155,7 @@ class BodyHandler:
             body = self._validate(body)
         except covey.BadArguments as error:
             if isinstance(context, covey.RunningJob):
-                raise make_unhandled_error("such a body", error.message) from None
+                raise UnfitBody(error.message) from None
             raise
         if self._body_keyword:
             return self._function(**keywords, **{self._body_keyword: body})

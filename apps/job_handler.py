@@ -1,7 +1,7 @@
-"""The `put` that `@app.job` adds to a function, and the types that let a type checker see the body."""
+"""The `put` that `@app.job` adds to a function, and the types that let a type checker see the body and the result."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cached_property, partial, update_wrapper
@@ -17,6 +17,7 @@ type _TakesBusFirst[Body] = (
     Callable[Concatenate[covey.Connection, Body, ...], object]
     | Callable[Concatenate[covey.SyncConnection, Body, ...], object]
 )
+type _Adding[Result] = Coroutine[Any, Any, covey.Job[Result]]
 
 
 class _PutOptions(TypedDict, total=False):
@@ -40,10 +41,11 @@ class _Bus[Added](Protocol):
     def queue(self, name: str) -> _Queue[Added]: ...
 
 
-class JobHandler[Function](Protocol):
+class JobHandler[Function, Result = Any](Protocol):
     """A function that `@app.job` has decorated. Its body is its first parameter other than `bus`, if it has one.
 
-    `put(bus, body, **options)` checks the body and adds a job, with the options and the result of `Queue.put`.
+    `put(bus, body, **options)` checks the body and adds a job, with the options of `Queue.put`. That job's `result` has
+    the function's return type.
     """
 
     __name__: str
@@ -53,23 +55,56 @@ class JobHandler[Function](Protocol):
         """Run the function."""
 
     @overload
-    def put[Added](self, bus: _Bus[Added], /, **options: Unpack[_PutOptions]) -> Added: ...
+    def put(self, bus: _Bus[covey.SyncJob], /, **options: Unpack[_PutOptions]) -> covey.SyncJob[Result]: ...
 
     @overload
-    def put[Body, Added](
-        self: JobHandler[Callable[Concatenate[Body, ...], object]],
-        bus: _Bus[Added],
+    def put[Body](
+        self: JobHandler[Callable[Concatenate[Body, ...], object], Result],
+        bus: _Bus[covey.SyncJob],
         body: Body,
         **options: Unpack[_PutOptions],
-    ) -> Added: ...
+    ) -> covey.SyncJob[Result]: ...
 
     @overload
-    def put[Body, Added](
-        self: JobHandler[_TakesBusFirst[Body]],
-        bus: _Bus[Added],
+    def put[Body](
+        self: JobHandler[_TakesBusFirst[Body], Result],
+        bus: _Bus[covey.SyncJob],
         body: Body,
         **options: Unpack[_PutOptions],
-    ) -> Added: ...
+    ) -> covey.SyncJob[Result]: ...
+
+    @overload
+    def put(self, bus: _Bus[_Adding[Any]], /, **options: Unpack[_PutOptions]) -> _Adding[Result]: ...
+
+    @overload
+    def put[Body](
+        self: JobHandler[Callable[Concatenate[Body, ...], object], Result],
+        bus: _Bus[_Adding[Any]],
+        body: Body,
+        **options: Unpack[_PutOptions],
+    ) -> _Adding[Result]: ...
+
+    @overload
+    def put[Body](
+        self: JobHandler[_TakesBusFirst[Body], Result],
+        bus: _Bus[_Adding[Any]],
+        body: Body,
+        **options: Unpack[_PutOptions],
+    ) -> _Adding[Result]: ...
+
+
+class JobDecorator(Protocol):
+    """What `App.job` returns. It tells a type checker the result's type, whether or not the function is async."""
+
+    @overload
+    def __call__[**Parameters, Result](  # type: ignore[overload-overlap]
+        self, function: Callable[Parameters, Coroutine[Any, Any, Result]], /
+    ) -> JobHandler[Callable[Parameters, Coroutine[Any, Any, Result]], Result]: ...
+
+    @overload
+    def __call__[**Parameters, Result](
+        self, function: Callable[Parameters, Result], /
+    ) -> JobHandler[Callable[Parameters, Result], Result]: ...
 
 
 class _Put:
@@ -85,7 +120,11 @@ class _Put:
         """This is made late, because an annotation may name a class that is defined after the function."""
         return BodyHandler(bind_bus(self.function, None), "job", is_empty=self._is_scheduled)
 
-    def __call__[Added](self, bus: _Bus[Added], body: object = None, **options: Any) -> Added:
+    @cached_property
+    def _result_type(self) -> Any:
+        return covey.HandlerSignature(self.function).result_type()
+
+    def __call__(self, bus: _Bus[Any], body: object = None, **options: Any) -> Any:
         """Check the body against the handler's annotation, and pass it with the options to `Queue.put`."""
         if not hasattr(bus, "queue"):
             raise covey.UsageError(f"expected a connection, not {type(bus).__name__}", "write HANDLER.put(bus, body)")
@@ -99,7 +138,15 @@ class _Put:
             error.failed_call = f"{QUEUE_SERVICE}.put"  # A method's caller must not take it for its own mistake.
             error.may_have_run = False
             raise
-        return bus.queue(queue).put(body, **options)
+        added = bus.queue(queue).put(body, **options)
+        return self._type_when_added(added) if inspect.iscoroutine(added) else self._set_result_type(added)
+
+    def _set_result_type[Job: (covey.Job, covey.SyncJob)](self, job: Job) -> Job:
+        job.result_type = self._result_type
+        return job
+
+    async def _type_when_added(self, adding: _Adding[Any]) -> covey.Job:
+        return self._set_result_type(await adding)
 
 
 def add_put[Function: Callable[..., Any]](function: Function, queue: str, is_scheduled: bool) -> JobHandler[Function]:

@@ -8,9 +8,10 @@ MAX_LISTED_JOBS = 1000
 
 
 class ListedError(msgspec.Struct):
-    """Why a job's last attempt has failed."""
+    """Why a job's last attempt has failed. `classes` names a custom error's class and its bases."""
 
     message: str
+    classes: tuple[str, ...] = ()
 
 
 class ListedJob(msgspec.Struct):

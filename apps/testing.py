@@ -7,18 +7,20 @@ import covey
 
 from .copy import Copy, running_copies
 from .listing import QUEUE_SERVICE, list_jobs
+from .unhandled import UnfitBody
 
 POLL_SECONDS = 0.005
 IDLE_TIMEOUT_SECONDS = 20.0
 DURABLE_HEADER = "covey-durable"
+UNFIT_BODY_CLASS = f"{UnfitBody.__module__}:{UnfitBody.__qualname__}"
 
 
 async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
     """Wait until the apps on this event loop have handled their events and jobs, and all that those have caused.
 
     `bus` is the connection that the test publishes on. Retries are waited for, but not jobs that are only planned for
-    later. Raises AssertionError if a job has failed for good, if a plain event's handler has failed, or after
-    `timeout` seconds.
+    later. Raises AssertionError if a job has failed for good or does not fit its only handler, if a plain event's
+    handler has failed, or after `timeout` seconds.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
@@ -49,10 +51,12 @@ async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], i
     pending = []
     finished_count = 0
     for queue in {name for copy in copies for name in copy.handlers.queues}:
+        has_one_copy = sum(queue in copy.handlers.queues for copy in copies) == 1
         for job in (await list_jobs(bus, queue)).jobs:
             text = f"the job {job.id} of '{queue}' is {job.state}" + (f": {job.error.message}" if job.error else "")
             is_planned = job.state == "delayed" and job.error is None
-            if job.state == "failed":
+            is_unfit = job.state == "delayed" and job.error and UNFIT_BODY_CLASS in job.error.classes
+            if job.state == "failed" or (is_unfit and has_one_copy):
                 raise AssertionError(text)
             if job.state in ("done", "cancelled"):
                 finished_count += 1

@@ -7,8 +7,8 @@ An isolated job chooses its handler in a process that remembers nothing. So the 
 middleware, which runs in the app's own process, decides what becomes of the job.
 """
 
+import asyncio
 import logging
-import time
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,14 +26,16 @@ DELAY_FRACTION = 0.05
 """The delay grows by this part of the time for which the job has come back, so that a backlog causes little load."""
 
 _DETAIL = "unhandled_subject"
-_SUFFIX_DETAIL = "unhandled_suffix"
 
 
-def make_unhandled_error(subject: str, reason: str = "") -> covey.Retry:
-    """Return the error for a job without a handler. `subject` names its kind, and `reason` may quote the job."""
+class UnfitBody(covey.Retry):
+    """A job's body does not fit the annotation of this copy's handler."""
+
+
+def make_unhandled_error(subject: str) -> covey.Retry:
+    """Return the error for a job without a handler. `subject` names its kind, such as its topic."""
     error = covey.Retry(f"the app has no handler for {subject}")
     error.details[_DETAIL] = subject
-    error.details[_SUFFIX_DETAIL] = f": {reason}" if reason else ""
     return error
 
 
@@ -43,7 +45,7 @@ class _Sightings(NamedTuple):
 
 
 class UnhandledJobs(covey.Middleware):
-    """Postpones or fails the jobs that end with `make_unhandled_error`."""
+    """Postpones or fails the jobs that end with `make_unhandled_error` or `UnfitBody`."""
 
     def __init__(self) -> None:
         self._warned: set[tuple[str, str]] = set()
@@ -55,25 +57,28 @@ class UnhandledJobs(covey.Middleware):
         """Replace the error of a job without a handler."""
         try:
             yield
+        except UnfitBody as error:
+            raise self._decide(message, "such a body", error) from None
         except covey.Retry as error:
             if _DETAIL not in error.details:
                 raise
-            subject = str(error.details[_DETAIL])
-            raise self._decide(message.topic, message.job_id, subject, str(error.details[_SUFFIX_DETAIL])) from None
+            raise self._decide(message, str(error.details[_DETAIL]), error) from None
 
-    def _decide(self, queue: str, job_id: str | None, subject: str, suffix: str) -> covey.CoveyError:
+    def _decide(self, message: covey.Message, subject: str, error: covey.Retry) -> covey.CoveyError:
+        queue = message.topic
+        job_id = message.job_id
         if (queue, subject) not in self._warned:
             self._warned.add((queue, subject))
             log.warning("no handler for %s in the queue '%s': leaving such jobs to other copies", subject, queue)
-        now = time.monotonic()
+        now = asyncio.get_running_loop().time()
         self._forget_before(now - PATIENCE_SECONDS)
         first = self._sightings.pop((queue, job_id), _Sightings(now, now)).first
         if now - first >= PATIENCE_SECONDS:
-            message = f"no copy with a handler for {subject} has taken the job in {PATIENCE_SECONDS:g} s"
-            return covey.Failed(message + suffix)
+            text = f"no copy with a handler for {subject} has taken the job in {PATIENCE_SECONDS:g} s"
+            return covey.Failed(f"{text}: {error.message}" if isinstance(error, UnfitBody) else text)
         self._sightings[queue, job_id] = _Sightings(first, now)
         delay = MIN_DELAY_SECONDS + (now - first) * DELAY_FRACTION
-        return covey.Retry(f"the app has no handler for {subject}{suffix}", after=delay, uses_attempt=False)
+        return type(error)(error.message, after=delay, uses_attempt=False)
 
     def _forget_before(self, cutoff: float) -> None:
         """Forget the jobs that have not come back, since another copy has handled them."""

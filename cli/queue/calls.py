@@ -169,9 +169,20 @@ async def _complete_id(session: Session, queue: str, part: str) -> str | None:
 
 
 async def fetch_job(session: Session, queue: str, job_id: str) -> TracedJob:
-    job = await _call_for_job(session, call_queue(session).job, queue, job_id)
+    job = await _call_for_job(session, partial(_fetch_details, session), queue, job_id)
     cause = job_trace_id(job.queue, job.id)
     return TracedJob(**asdict(_redact(job)), cause=cause, trace=short_trace_id(cause))
+
+
+async def _fetch_details(session: Session, queue: str, id: str) -> JobDetails:
+    """Return a job in any state. A cancelled one has no data."""
+    try:
+        return await call_queue(session).job(queue=queue, id=id)
+    except JobNotFound as error:
+        if error.details.get("state") != "cancelled":
+            raise
+    summary = await call_queue(session).summary(queue=queue, id=id)
+    return JobDetails(**asdict(summary), body=None, headers={}, result=None)
 
 
 def _redact(job: JobDetails) -> JobDetails:

@@ -110,7 +110,7 @@ def ls(queue: str | None, failing: bool, limit: int, newest: bool, **flags: bool
 @click.argument("queue", callback=_check_name, shell_complete=_complete)
 @click.argument("job_id", metavar="ID", shell_complete=_complete)
 def show(queue: str, job_id: str) -> int:
-    """Show a job with its body and last error and traceback, or its result.
+    """Show a job with its progress, body, and last error and traceback, or its result.
 
     `covey queue ls QUEUE` lists the ids. Here and in `retry`, the id of a Celery task that has failed works too.
     `covey tap --trace TRACE` shows the job's attempts, and the call that added it. Secrets are redacted.

@@ -36,7 +36,7 @@ def format_job_count(count: int, state: str | None = None) -> str:
 
 def render_queues(queues: list[QueueStats]) -> list[Block]:
     def row(queue: QueueStats) -> tuple[object, ...]:
-        counts = (queue.ready, queue.delayed, queue.running, queue.failed, queue.done)
+        counts = [getattr(queue, state) for state in states]
         oldest = format_duration(round(queue.oldest_seconds, 1)) if queue.ready > queue.held_up else None
         held_up = [queue.held_up] if has_held_up else []
         failing = [queue.failing] if has_failing else []
@@ -48,7 +48,10 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
     has_failing = any(queue.failing for queue in queues)
     has_held_up = any(queue.held_up for queue in queues)
     parts = (*(["held up"] if has_held_up else []), *(["failing"] if has_failing else []))
-    counts = ("ready", "delayed", "running", "failed", "done", *parts)
+    states = ["ready", "delayed", "running", "failed", "done"]
+    if any(queue.cancelled for queue in queues):
+        states.append("cancelled")
+    counts = (*states, *parts)
     columns = ("queue", *counts, "oldest", "workers", "size")
     return [Table((*columns, "topics") if has_topics else columns, [row(queue) for queue in queues], "no queues")]
 
@@ -93,6 +96,7 @@ def render_job(job: TracedJob) -> list[Block]:
         "key": one_line(job.key) if job.key else None,
         "state": job.state,
         "waits for": job.waits_for and f"{job.waits_for}, which has the same key",
+        "progress": _format_progress(job),
         "since": _format_time(job.since),
         "created": _format_time(job.created),
         "due": _format_time(job.due),
@@ -103,7 +107,7 @@ def render_job(job: TracedJob) -> list[Block]:
         "trace": job.trace,
         "error": _format_error(job),
         "headers": to_json(job.headers) if job.headers else None,
-        data_name: format_value(data),
+        data_name: None if job.state == "cancelled" else format_value(data),
     }
     if job.state == "done" and job.error:  # The job succeeded, and `error` says why its result was not stored.
         fields["result"] = "(dropped)"
@@ -126,6 +130,13 @@ def render_pause(change: PauseChange) -> list[Block]:
 def _format_attempts(job: JobSummary) -> str:
     """Return the attempts used and the attempts allowed, as in `2/5`."""
     return f"{job.attempt}/{job.attempts}"
+
+
+def _format_progress(job: JobSummary) -> str | None:
+    if job.progress is None:
+        return None
+    message = one_line(job.progress.message)
+    return message if job.progress.fraction is None else f"{job.progress.fraction:.0%} {message}"
 
 
 def _format_time(at: float | None) -> str | None:

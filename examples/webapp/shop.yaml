@@ -4,5 +4,5 @@ applications:
     users: [shop]
     services: [shop, warehouse]
     topics: [order.placed]
-    queues: [mail, packing]
+    queues: [mail, packing, inventory]
     keys: [/app/shop/prices/, /app/warehouse/]

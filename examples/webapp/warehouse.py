@@ -1,7 +1,9 @@
-"""The service that packs orders: `covey run warehouse:app`."""
+"""The service that packs orders and takes inventory: `covey run warehouse:app`."""
 
 import covey
 from orders import MIDDLEWARE, Order
+
+SECONDS_PER_SHELF = 0.5
 
 app = covey.App("warehouse", middleware=MIDDLEWARE)
 
@@ -16,3 +18,14 @@ def pack(order: Order, bus: covey.SyncConnection) -> None:
 def parcel(order_id: str, bus: covey.SyncConnection) -> str:
     """Return the item that was packed for an order."""
     return bus.registry.get(f"/app/warehouse/parcels/{order_id}").value_as(str)
+
+
+@app.job("inventory", timeout="10m")
+def take_inventory(shelves: int) -> int:
+    """Return the number of shelves that were counted. Each takes a while."""
+    for shelf in range(shelves):
+        covey.progress(f"counting shelf {shelf + 1} of {shelves}", shelf / shelves)
+        if covey.cancelled(wait=SECONDS_PER_SHELF):
+            covey.progress(f"stopped at shelf {shelf + 1}", shelf / shelves)
+            return shelf
+    return shelves

@@ -19,6 +19,7 @@ from covey.apps.jobs import QueuePlan
 from covey.apps.schedule import make_schedule
 from covey.testing import Apps, _node_of_apps, apps, wait_until_idle  # noqa: F401
 from pydantic import Field, HttpUrl, PositiveInt
+from support.queues import isolated
 from support.waiting import TIMEOUT_SECONDS, block_until, wait_until
 
 # ruff: noqa: F811  # The tests' parameters name the imported fixture.
@@ -624,6 +625,17 @@ def test_a_job_that_nobody_handles_fails(apps: Apps, monkeypatch: pytest.MonkeyP
     apps.bus.publish("old", 1, durable=True)
     with pytest.raises(AssertionError, match="is failed: no copy with a handler for the topic 'old'"):
         apps.wait_until_idle()
+
+
+@pytest.mark.parametrize("isolate", [False, True])
+def test_a_body_that_does_not_fit_is_postponed(apps: Apps, isolate: bool) -> None:
+    app = covey.App("shop")
+    app.job("unfit", isolate=isolate)(isolated.fail)
+    apps.start(app)
+    job = apps.bus.queue("unfit").put(1)
+    with pytest.raises(AssertionError, match="is delayed: invalid body"):
+        apps.wait_until_idle()
+    assert job.info().attempt <= 1
 
 
 def test_waiting_reports_a_forgotten_durable(apps: Apps) -> None:

@@ -19,6 +19,7 @@ import covey
 import psutil
 import pytest
 from covey.bus.codec import encode_item
+from covey.bus.rpc.services.execution import Execution
 from covey.components.client.queues.isolation.runner import Isolation
 from covey.plugins.builtin.tracing.middleware import OpenTelemetry
 from covey.testing import Node, running_cluster
@@ -448,3 +449,15 @@ def test_a_killed_worker_leaves_no_process(node, tmp_path):
         assert daemon in pids
         worker.kill()
         wait_until_gone(*pids)
+
+
+@pytest.mark.parametrize("isolate", [False, True])
+def test_a_plain_handler_shows_its_progress_and_has_last_words(node: Node, isolate: bool) -> None:
+    with covey.connect_sync(node.state) as bus, bus.queue("words").work(isolated.stop_with_words, isolate=isolate):
+        job = bus.queue("words").put(str(node.state))
+        assert block_until(lambda: job.info().progress) == covey.JobProgress("using <redacted>", 0.25)
+        assert job.cancel()
+        with pytest.raises(covey.JobCancelled):
+            job.result(TIMEOUT_SECONDS)
+        block_until(lambda: job.info().progress == covey.JobProgress("stopped"), "the last progress")
+        assert bus.registry.get(f"/app/{job.id}").value == "stopped"

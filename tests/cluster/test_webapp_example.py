@@ -32,12 +32,12 @@ class Shop:
         self._start = start
         self._directory = directory
         self._outbox = Maildir(directory / "outbox")
-        self._port = 0
+        self.port = 0
 
     def start_web(self, node: Node) -> subprocess.Popen[str]:
         node.call("registry", "put", key="/app/shop/prices/apple", value=40)
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            self._port = listener.getsockname()[1]
+            self.port = listener.getsockname()[1]
             arguments = f"uvicorn --no-access-log --fd {listener.fileno()} web:api".split()
             return self._start(node, EXAMPLE, *arguments, pass_fds=[listener.fileno()])
 
@@ -50,10 +50,10 @@ class Shop:
         return app
 
     def order(self, order_id: str, item: str = "apple", email: str = "ada@example.org") -> tuple[int, Any]:
-        return fetch(self._port, "/orders", "POST", {"id": order_id, "item": item, "email": email})
+        return fetch(self.port, "/orders", "POST", {"id": order_id, "item": item, "email": email})
 
     def parcel(self, order_id: str) -> tuple[int, Any]:
-        return fetch(self._port, f"/orders/{order_id}")
+        return fetch(self.port, f"/orders/{order_id}")
 
     def receipts(self) -> list[str]:
         """Return the id of the order in each mail."""
@@ -87,6 +87,24 @@ def ordering(shop: Shop) -> Iterator[dict[str, int]]:
             customer.result()
 
 
+def check_inventory(port: int) -> None:
+    """Follow one job to its result, and cancel another."""
+
+    def start(shelves: int) -> str:
+        return "/inventories/" + fetch(port, f"/inventories?shelves={shelves}", "POST")[1]["id"]
+
+    def read(path: str, field: str) -> Any:
+        return fetch(port, path)[1][field]
+
+    short, long = start(1), start(1000)
+    assert block_until(lambda: read(short, "result")) == 1
+    assert block_until(lambda: read(long, "message")).startswith("counting shelf")
+    assert fetch(port, long, "DELETE") == (200, {"cancelled": True})
+    block_until(lambda: read(long, "message").startswith("stopped at shelf"), "the handler's last words")
+    assert read(long, "state") == "cancelled"
+    assert fetch(port, "/inventories/none") == fetch(port, "/inventories/%C3%A9") == (404, {"error": "not found"})
+
+
 @pytest.mark.cluster
 def test_an_order_waits_for_the_warehouse_and_is_one_trace(shop: Shop) -> None:
     with http_receiver() as collector, running_cluster() as (node,):
@@ -114,6 +132,7 @@ def test_an_order_waits_for_the_warehouse_and_is_one_trace(shop: Shop) -> None:
         assert shop.parcel("a2") == shop.parcel("no%20id") == (404, {"error": "not found"})
         assert node.call("covey-queue", "jobs", queue="mail")["total"] == 1
         assert shop.receipts() == ["a1"]
+        check_inventory(shop.port)
 
 
 @pytest.mark.extended

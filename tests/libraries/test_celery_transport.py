@@ -116,7 +116,7 @@ def test_a_message_is_held_until_it_is_acknowledged_and_then_marked_if_it_comes_
     first.connection.close()
     second.get().ack()
     second.connection.close()
-    assert bus.queue(name).count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 1}
+    assert bus.queue(name).count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 1, "cancelled": 0}
 
 
 def test_a_message_can_be_returned_many_times_and_keeps_failing_only_if_it_is_rejected(open_connection, bus, name):

@@ -148,6 +148,42 @@ def test_a_program_of_the_previous_release_gets_the_refusals_of_a_new_dispatcher
         assert result.stdout.split() == [covey.NoSubscriber.code, covey.Refused.code]
 
 
+CANCELLED_PROGRAM = """
+import sys, covey
+
+with covey.connect_sync(sys.argv[1]) as bus:
+    queue = bus.queue("mail")
+    print(*[job.state for job in queue.jobs()], sum(queue.count().values()))
+    for read in (queue.job("a").result, queue.job("a").state):
+        try:
+            read()
+        except covey.JobNotFound as error:
+            print(error.code)
+    print(queue.job("a").cancel(), queue.put(id="a").is_new)
+"""
+
+
+def test_a_cancelled_job_is_kept_once_all_nodes_are_upgraded_and_an_old_client_does_not_find_it() -> None:
+    with nodes_of(PREVIOUS, CURRENT, CURRENT, isolation="inline") as cluster:
+        old, new, _ = form_with_three_servers(cluster)
+        for primary in (old, new):
+            make_primary(primary)
+            for node in (old, new):
+                with covey.connect_sync(node.state) as bus:
+                    job = bus.queue("mail").put(id="a")
+                    assert (job.info().state, job.cancel()) == ("ready", True)
+                    with pytest.raises(covey.JobNotFound):
+                        job.info()
+        upgrade(old)
+        cluster.wait_voting(1, 2, 3)
+        with covey.connect_sync(new.state) as bus:
+            job = bus.queue("mail").put(id="a")
+            assert (job.cancel(), job.state()) == (True, "cancelled")
+        command = [PYTHONS[PREVIOUS], "-Pc", CANCELLED_PROGRAM, old.state]
+        result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE)
+        assert result.stdout.split() == ["cancelled", "0", *[covey.JobNotFound.code] * 2, "False", "True"]
+
+
 @pytest.mark.parametrize("first_version", [PREVIOUS, CURRENT])
 def test_kills_lose_no_job_beside_workers_and_nodes_of_the_previous_release(first_version: str) -> None:
     rng = random.Random(0)

@@ -291,17 +291,18 @@ def test_the_queues_page_starts_nothing_and_shows_jobs_as_text(page: Page, conso
 
     jobs = {"jobs": [failed_job(MARKUP, MARKUP)], "total": 1}
     jobs["jobs"][:0] = [failed_job(str(number)) | {"state": "delayed"} for number in range(100)]
+    jobs["jobs"][-1] |= {"state": "cancelled", "progress": {"message": MARKUP, "fraction": 0.5}}
     jobs["total"] = 101
-    queues = [queue_stats("mail", failing=5)]
+    queues = [queue_stats("mail", failing=5, cancelled=3)]
     page.route("**/api/queue/ls", lambda route: route.fulfill(json={"data": queues, "warnings": []}))
     page.route("**/api/queue/ls?*", lambda route: route.fulfill(json={"data": jobs, "warnings": []}))
     page.reload()
-    counts = ["7", "0", "2", "5", "1", "4"]
+    counts = ["7", "0", "2", "5", "1", "4", "3"]
     expect(page.get_by_role("cell")).to_have_text(["mail failed failing", *counts, "1 min 30 s", "3", "500 B"])
     page.get_by_role("link", name="5", exact=True).click()
     expect(panel(page, "Jobs").locator(".badge", has_text="failing")).to_have_count(100)
     page.get_by_role("button", name="Next").click()
-    expect(panel(page, "Jobs").locator("tbody tr")).to_contain_text([f"app.error: {MARKUP}"])
+    expect(panel(page, "Jobs").locator("tbody tr")).to_contain_text([f"50% {MARKUP}app.error: {MARKUP}"])
     expect(page.locator("main script, main img")).to_have_count(0)
 
 

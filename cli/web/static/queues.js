@@ -5,7 +5,7 @@ import { ago, bytes, clip, count, duration, json } from "./format.js";
 import { changed, href, query } from "./state.js";
 import { badge, command, empty, facts, failure, heading, loaded, pager, panel, table, tabs, traceLink } from "./widgets.js";
 
-const STATES = { ready: "Ready", delayed: "Delayed", running: "Running", failing: "Failing", failed: "Failed", done: "Done" };
+const STATES = { ready: "Ready", delayed: "Delayed", running: "Running", failing: "Failing", failed: "Failed", done: "Done", cancelled: "Cancelled" };
 const STATES_OF_FINDINGS = { jobs_failed: "failed", jobs_failing: "failing", jobs_paused: "ready", jobs_waiting: "ready", jobs_stalled: "running" };
 const PAGE_SIZE = 100;
 const MOST_LISTED = 1000; // the limit of `covey queue ls`
@@ -61,12 +61,15 @@ function jobs(queue, state, start, newest) {
 
 /** Return the badges of a job's state. Only the queue knows which jobs count as failing. */
 function stateOf({ queue, id, state, error }) {
-  const isRetried = error && state !== "failed" && state !== "done";
+  const isRetried = error && !["failed", "done", "cancelled"].includes(state);
   const failing = isRetried && query("queue/ls", { queue, failing: true, limit: MOST_LISTED }).data?.jobs;
   return [badge(state), failing && failing.some((job) => job.id === id) && badge("failing")];
 }
 
 const errorOf = ({ error }) => error && `${error.code}: ${error.message}`;
+
+const progressOf = ({ progress }) =>
+  progress && (progress.fraction === null ? progress.message : `${Math.round(progress.fraction * 100)}% ${progress.message}`);
 
 const jobTable = (rows) =>
   table([
@@ -75,11 +78,12 @@ const jobTable = (rows) =>
     ["Since", (job) => ago(job.since * 1000), "wide-only"],
     ["Attempts", (job) => `${job.attempt}/${job.attempts}`, "number wide-only"],
     ["Worker", (job) => job.worker, "wide-only"],
+    ["Progress", progressOf, "wrap wide-only"],
     ["Last error", (job) => job.error && clip(errorOf(job), 300), "wrap"],
   ], rows, "No jobs");
 
 export function job({ queue, id }) {
-  const found = query("queue/show", { queue, id });
+  const found = query("queue/show", { queue, id }, 2);
   const parents = [["Queues", href("queues")], [queue, href("queues", { queue })]];
   return [heading(`Job ${id}`, { parents, beside: found.data && h("span", stateOf(found.data)) }), loaded(found, jobDetails)];
 }
@@ -87,10 +91,12 @@ export function job({ queue, id }) {
 function jobDetails(job) {
   const text = (selector, content) => h(".inset", h(selector, { tabindex: 0 }, content));
   const isDone = job.state === "done";
+  const isCancelled = job.state === "cancelled";
   return h(".stack",
     panel("Job", facts([
       ["Trace", traceLink(job.cause, job.trace)],
       job.topic && ["Topic", job.topic],
+      job.progress && ["Progress", progressOf(job)],
       ["Attempts", `${job.attempt} of ${job.attempts}`],
       ["Added", ago(job.created * 1000)],
       ["Last change", ago(job.since * 1000)],
@@ -99,7 +105,7 @@ function jobDetails(job) {
       Object.keys(job.headers).length > 0 && ["Headers", h("pre", json(job.headers, 2))],
     ])),
     // A string keeps its quotes, so that "1" looks different from the number 1.
-    panel(isDone ? "Result" : "Body", text("pre", JSON.stringify(isDone ? job.result : job.body, null, 2))),
+    !isCancelled && panel(isDone ? "Result" : "Body", text("pre", JSON.stringify(isDone ? job.result : job.body, null, 2))),
     job.error && panel("Last error", [failure({ message: errorOf(job) }), job.error.traceback && text("pre.traceback", job.error.traceback)]),
-    job.error && !isDone && panel("Retry it", h(".inset", command("queue", "retry", job.queue, job.id.startsWith("-") ? "--" : null, job.id))));
+    job.error && !isDone && !isCancelled && panel("Retry it", h(".inset", command("queue", "retry", job.queue, job.id.startsWith("-") ? "--" : null, job.id))));
 }

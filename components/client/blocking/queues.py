@@ -8,7 +8,8 @@ from typing import Any
 from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS
 from covey.bus.rpc.services.execution import thread_execution
 from covey.components.client.connection import Connection
-from covey.components.client.queues.api import OMITTED_ATTEMPTS, Job, Queue
+from covey.components.client.queues.api import OMITTED_ATTEMPTS, Queue
+from covey.components.client.queues.job import Job
 from covey.components.client.queues.producer import logging_loss
 from covey.config.fields.quantity_text import DurationLike
 
@@ -22,12 +23,12 @@ def logging_loss_in_method(subject: str) -> AbstractContextManager[None]:
     return logging_loss(subject) if execution and execution.is_method else nullcontext()
 
 
-class SyncJob(SyncPart):
+class SyncJob[Result = Any](SyncPart):
     """The blocking form of `covey.Job`."""
 
-    result = make_blocking(Job.result)
     result_as = make_blocking(Job.result_as)
     state = make_blocking(Job.state)
+    info = make_blocking(Job.info)
     cancel = make_blocking(Job.cancel)
 
     def __init__(self, current: CurrentConnection, queue: str, id: str) -> None:
@@ -35,9 +36,15 @@ class SyncJob(SyncPart):
         self.queue = queue
         self.id = id
         self.is_new: bool | None = None
+        self.result_type: Any = Any
 
     def __repr__(self) -> str:
         return f"SyncJob({self.queue!r}, {self.id!r})"
+
+    def result(self, timeout: DurationLike | None = None, *, give_up_after: DurationLike | None = None) -> Result:
+        """Wait until the job is done, and return its handler's result."""
+        result: Result = self.result_as(self.result_type, timeout, give_up_after=give_up_after)
+        return result
 
 
 class SyncQueue(SyncPart):

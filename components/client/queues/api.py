@@ -1,37 +1,26 @@
-"""`covey.Queue` and `covey.Job`."""
+"""`covey.Queue`."""
 
-import asyncio
-import math
 import os
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
-from covey.bus.codec import decode_body, encode_item
 from covey.bus.rpc.client import DEFAULT_DRAIN_SECONDS, Client, read_drain
 from covey.bus.rpc.events.subscription import wildcard_hint
 from covey.bus.rpc.header_context import explicit_headers
 from covey.bus.rpc.middleware import Message
-from covey.bus.rpc.services.execution import remaining_seconds
 from covey.bus.rpc.services.service import check_concurrency
-from covey.bus.rpc.timing.deadlines import clamp_wait
-from covey.bus.rpc.timing.retry_delay import OUTAGES
-from covey.bus.values import models
-from covey.bus.values.arrays.packing import decode_plain
 from covey.components.interfaces.queue import (
     DEFAULT_ATTEMPTS,
     MAX_SECONDS,
-    MAX_WAIT_SECONDS,
     STATES,
     Changed,
-    Identifier,
     JobDefaults,
     JobList,
-    JobStatus,
     JobSummary,
     NewJob,
     QueueName,
@@ -41,22 +30,17 @@ from covey.components.interfaces.queue import (
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import (
     BadArguments,
-    JobFailed,
     JobNotFound,
-    NoVerb,
-    ResultDropped,
-    Timeout,
     UsageError,
-    from_wire,
     not_run,
 )
 
 from .calls import CALL_TIMEOUT_SECONDS, call_if_queues_are_used, repeat_in_outage
 from .handler import JobHandler
+from .job import Job, check_id
 from .ownership import reserve_queue
 from .producer import PUT_SECONDS, Producer, check_options, with_body
 from .subscriptions import Subscriptions
-from .waiting import SharedPolls
 from .worker import Worker
 
 
@@ -65,126 +49,6 @@ class _Omitted(int):
 
 
 OMITTED_ATTEMPTS: int = _Omitted(DEFAULT_ATTEMPTS)
-
-
-class Job:
-    """A job in a queue. Any program can get it again from its `id`, with `Queue.job`."""
-
-    def __init__(self, bus: Client, queue: str, id: str) -> None:
-        self._bus = bus
-        self.queue = queue
-        self.id = id
-        self.is_new: bool | None = None
-        """Whether `put` has added the job. None for `Queue.job`, or if an outage has hidden who added this id."""
-
-    def __repr__(self) -> str:
-        return f"Job({self.queue!r}, {self.id!r})"
-
-    async def result(self, timeout: DurationLike | None = None) -> Any:
-        """Wait until the job is done, also through outages, and return its handler's result as plain data.
-
-        Raises JobFailed after its last attempt, JobNotFound if it is no longer kept, and Timeout after `timeout`
-        seconds, which leaves the job in the queue. ResultDropped means that the job is done, but has no stored result.
-        """
-        job = await self._wait_for_end(math.inf if timeout is None else clamp_wait(to_seconds(timeout), math.inf))
-        if job.error is None:
-            return decode_body(job.encoded_result, decode=decode_plain)
-        if job.state == "done":
-            message = f"the job {self.id} of '{self.queue}' is done, but its result was dropped: {job.error.message}"
-            raise ResultDropped(message, "the job has run, so adding it again would repeat its effects")
-        cause = from_wire(job.error.code, job.error.message, class_names=job.error.classes or ())
-        message = f"the job {self.id} of '{self.queue}' failed in attempt {job.attempt}: {cause.message}"
-        raise JobFailed(message, "`covey queue retry` runs it again", code=job.error.code) from cause
-
-    async def result_as[T](self, annotation: type[T], timeout: DurationLike | None = None) -> T:
-        """Like `result`, but validate the result and return it as the given type; raises Malformed."""
-        return models.convert(await self.result(timeout), annotation, f"the result of the job {self.id}")
-
-    async def state(self) -> str:
-        """Return "ready", "delayed", "running", "failed" or "done". Raises JobNotFound, or the error of an outage."""
-        status = await repeat_in_outage(self._bus, self._read_status, PUT_SECONDS)
-        return self._require_state(status)
-
-    async def cancel(self) -> bool:
-        """Remove the job and return True, unless it is done, has failed or does not exist. Raises Denied.
-
-        A running handler is cancelled within seconds, but what it has done is not undone.
-        """
-        remove = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).remove, queue=self.queue, id=self.id)
-        was_pending = False
-        try:
-            while (state := await self.state()) not in ("done", "failed"):
-                was_pending = True
-                # Naming the state spares a job that has finished meanwhile.
-                removed = await repeat_in_outage(self._bus, partial(remove, state=cast(State, state)), PUT_SECONDS)
-                if removed.count:
-                    return True
-        except JobNotFound:
-            return was_pending  # A call whose response was lost may have removed it.
-        return False
-
-    async def _wait_for_end(self, seconds: float) -> JobStatus:
-        """Return the job's status once it is done or has failed. Raises JobNotFound, or Timeout after `seconds`."""
-        deadline = asyncio.get_running_loop().time() + seconds
-        try:
-            status = await self._share_polls(deadline)
-        except NoVerb:  # This node or the dispatcher's still has 0.10.0.
-            status = await self._poll_alone(deadline)
-        try:
-            status = status or await repeat_in_outage(self._bus, self._read_status, seconds=0.0)
-        except OUTAGES as error:
-            if self._bus.closed:
-                raise
-            raise Timeout(f"cannot read the job {self.id} of '{self.queue}' in time: {error.message}") from error
-        if self._require_state(status) not in ("done", "failed"):
-            message = f"the job {self.id} of '{self.queue}' is still {status.state} after {seconds:g} s"
-            raise Timeout(message, "it stays in the queue; `covey queue ls` shows whether that has workers")
-        return status
-
-    async def _share_polls(self, deadline: float) -> JobStatus | None:
-        """Return the status once the job has ended or is gone, or None at the deadline."""
-        with SharedPolls(self._bus, self.queue).watching(_check_id(self.id)) as ended:
-            while seconds := _seconds_to_wait(deadline):
-                await asyncio.wait([ended], timeout=seconds)
-                if ended.done():
-                    return ended.result()
-        return None
-
-    async def _poll_alone(self, deadline: float) -> JobStatus | None:
-        """Like `_share_polls`, for a node of 0.10.0."""
-        while seconds := _seconds_to_wait(deadline):
-            try:
-                status = await repeat_in_outage(self._bus, partial(self._read_details, seconds), seconds)
-            except OUTAGES:
-                if self._bus.closed:
-                    raise
-                continue
-            if status.state in (None, "done", "failed"):
-                return status
-        return None
-
-    async def _read_status(self) -> JobStatus:
-        call = partial(call_queue(self._bus, timeout=CALL_TIMEOUT_SECONDS).statuses, queue=self.queue, ids=[self.id])
-        try:
-            statuses = await call_if_queues_are_used(self._bus, call)
-        except NoVerb:  # This node or the dispatcher's still has 0.10.0.
-            return await self._read_details(wait=0.0)
-        return statuses[0] if statuses else JobStatus(self.id)
-
-    async def _read_details(self, wait: float) -> JobStatus:
-        """Read the status with the method of 0.10.0, which also sends the body."""
-        methods = call_queue(self._bus, timeout=wait + CALL_TIMEOUT_SECONDS)
-        call = partial(methods.job, queue=self.queue, id=self.id, wait=wait)
-        with suppress(JobNotFound):
-            if job := await call_if_queues_are_used(self._bus, call):
-                return JobStatus(job.id, job.state, job.attempt, job.error, job.headers, encode_item(job.result))
-        return JobStatus(self.id)
-
-    def _require_state(self, status: JobStatus) -> str:
-        if status.state is None:
-            message = f"the queue '{self.queue}' has no job {self.id!r}"
-            raise JobNotFound(message, "it may have expired or been removed")
-        return status.state
 
 
 class Queue:
@@ -234,7 +98,7 @@ class Queue:
         if replace:
             options["replace"] = replace
         check_options({"delay": delay, **options} if delay else options)
-        job = self.job(os.urandom(12).hex() if id is None else _check_id(id))
+        job = self.job(os.urandom(12).hex() if id is None else check_id(id))
 
         async def add(headers: dict[str, str], encoded_body: msgspec.Raw, seconds: float) -> None:
             new_job = with_body(NewJob(self.name, job.id, delay=delay, **options), headers, encoded_body)
@@ -250,7 +114,7 @@ class Queue:
         return Job(self._bus, self.name, id)
 
     async def count(self) -> dict[str, int]:
-        """Return the numbers of jobs that are "ready", "delayed", "running", "failed" and "done".
+        """Return the numbers of jobs that are "ready", "delayed", "running", "failed", "done" and "cancelled".
 
         Raises the error of an outage of 20 s.
         """
@@ -390,18 +254,6 @@ class Queue:
             return Worker(self._bus, job_handler, defaults, on_stuck, on_overdue).working(drain_seconds)
 
         return Subscriptions(self._bus, self.name).repeating_during(work)
-
-
-def _seconds_to_wait(deadline: float) -> float:
-    """Return the length of the next wait, or 0 at the deadline. A handler's own one can change between the waits."""
-    return clamp_wait(min(deadline - asyncio.get_running_loop().time(), remaining_seconds()), MAX_WAIT_SECONDS)
-
-
-def _check_id(id: str) -> str:
-    try:
-        return str(msgspec.convert(id, Identifier))
-    except msgspec.ValidationError:
-        raise not_run(BadArguments(f"{id!r} is not a valid id", "use 1 to 128 printable ASCII characters")) from None
 
 
 def _read_delay(delay: DurationLike | datetime) -> float:

@@ -138,7 +138,7 @@ class Producer:
         A method that outlives its caller may have committed what the message announces. So its message is sent in a
         new task, which has no deadline.
         """
-        sending = self._send_in_middleware(message, id, cause, _seconds_to_try(give_up_after), store)
+        sending = self._send_in_middleware(message, id, cause, seconds_to_try(give_up_after), store)
         execution = self._bus._transports.current.execution()
         if not (execution and execution.is_method and execution.outlives_caller):
             await sending
@@ -221,7 +221,8 @@ class Producer:
         return is_new
 
 
-def _seconds_to_try(give_up_after: DurationLike | None) -> float:
+def seconds_to_try(give_up_after: DurationLike | None) -> float:
+    """Return the option `give_up_after` in seconds, or its default; raises UsageError."""
     seconds = PUT_SECONDS if give_up_after is None else to_seconds(give_up_after)
     if not (isinstance(seconds, int | float) and 0 < seconds <= MAX_SECONDS):
         raise UsageError(f"give_up_after must be a positive duration of at most a year, not {give_up_after!r}")

@@ -22,6 +22,8 @@ ATTEMPTS = 20
 """So many that the faults of an episode do not use them up."""
 CANCEL_SECONDS = 20
 """The delay of a job that its producer cancels."""
+PROGRESS_SECONDS = 6
+"""Within this time, a worker learns of a new or cancelled job, and reports its progress."""
 
 AWKWARD_QUEUE = "awkward"
 AWKWARD_BODIES = {
@@ -68,6 +70,8 @@ class Queues(Area):
         self._jobs: list[JobRecord] = []
         self._producers: list[asyncio.Task[None]] = []
         self._awkward_producers: list[asyncio.Task[None]] = []
+        self._watched_queues: list[str] = []
+        """The queues that `cancel_running_job` has used. A fault may have left a job in one."""
         self._workers: list[asyncio.Task[None]] = []
         self._worker_cancelled_at = -math.inf
         self._last_worker: asyncio.Task[None] | None = None
@@ -159,8 +163,50 @@ class Queues(Area):
             job = await self.world.buses[node].queue(QUEUE).put(number, id=f"cancelled-{number}", delay=CANCEL_SECONDS)
             if job.is_new is False and not self._may_be_discarded(record):
                 self.world.report("job-not-new", f"job {number} was put once, but is said to have existed")
-            is_removed = await job.cancel()
-            record.is_cancelled = is_removed and self.world.now() < record.put_at + CANCEL_SECONDS / 2
+            is_cancelled = await job.cancel()
+            record.is_cancelled = is_cancelled and self.world.now() < record.put_at + CANCEL_SECONDS / 2
+            if record.is_cancelled:
+                await self._check_cancelled(job, record)
+
+    async def _check_cancelled(self, job: covey.Job, record: JobRecord) -> None:
+        """Whoever waits for a cancelled job must learn of its cancellation."""
+        outcome = "a result"
+        try:
+            await job.result(timeout=CANCEL_SECONDS, give_up_after=5)
+        except covey.JobNotFound as error:
+            outcome = error.code
+        if outcome != covey.JobCancelled.code and self.world.is_calm_since(record.put_at - GRACE_SECONDS):
+            self.world.report("cancelled-job-lost", f"the cancelled job {job.id} has ended with {outcome}")
+
+    @step("locks", node=NODES)
+    async def cancel_running_job(self, node: str) -> None:
+        self._awkward_producers.append(self.world.spawn(self._cancel_twice_while_running(node)))
+
+    async def _cancel_twice_while_running(self, node: str) -> None:
+        """Watch a job's progress, cancel it and read its last words. Then do so again with the same id."""
+
+        async def work(body: None) -> None:
+            try:
+                covey.progress("working", 0.5)
+                await asyncio.Future()
+            finally:
+                covey.progress("stopped")
+
+        started_at = self.world.now()
+        queue = self.world.buses[node].queue(f"{AWKWARD_QUEUE}-{started_at}")
+        seen: list[object] = []
+        with suppress(covey.CoveyError):
+            async with queue.work(work, drain=0):
+                for _ in range(2):
+                    job = await queue.put(id="watched")
+                    await asyncio.sleep(PROGRESS_SECONDS)
+                    seen += [job.is_new, (await job.info()).progress, await job.cancel()]
+                    await asyncio.sleep(PROGRESS_SECONDS)
+                    seen += [await job.state(), (await job.info()).progress]
+        self._watched_queues.append(queue.name)
+        expected = [True, covey.JobProgress("working", 0.5), True, "cancelled", covey.JobProgress("stopped")] * 2
+        if seen != expected and self.world.is_calm_since(started_at - GRACE_SECONDS):
+            self.world.report("job-status", f"a job that was watched and cancelled on {node} has shown {seen}")
 
     @step("locks", node=NODES, kind=tuple(AWKWARD_BODIES))
     async def put_awkward_jobs(self, node: str, kind: str) -> None:
@@ -256,6 +302,8 @@ class Queues(Area):
         is_awkward_queue_idle = all(producer.done() for producer in self._awkward_producers)
         if self._awkward_producers and is_awkward_queue_idle:
             await self.world.query("covey-queue", "remove", queue=AWKWARD_QUEUE)
+        for name in self._watched_queues:
+            await self.world.query("covey-queue", "remove", queue=name)
         if listing and not self._last_worker and not self._wound_down:
             self._last_worker = self.world.spawn(self._work(NODES[0], concurrency=64))
 

@@ -50,7 +50,7 @@ def _bus(site: Site) -> dict[str, Arguments]:
 
 def _queues() -> dict[str, Arguments]:
     queues = (QUEUE, EVENTS_QUEUE, OWN_QUEUE, marker(PUBLIC))
-    ids = ("ready", "done", "failed")
+    ids = ("ready", "done", "failed", "cancelled")
     event = {"topic": DURABLE_TOPIC, "id": "new"}
     methods = {
         "cancel": each(queue=QUEUE, id="failed"),
@@ -58,7 +58,7 @@ def _queues() -> dict[str, Arguments]:
         "exchange": each(queue=queues, worker="reader", sequence=1, take=10),
         "job": each(queue=queues, id=ids),
         "statuses": each(queue=queues, ids=tuple([job_id] for job_id in ids)),
-        "summary": each(queue=queues, id=(*ids, "running")),
+        "summary": each(queue=queues, id=ids),
         "jobs": each(queue=queues, state=(None, "failed")) + each(queue=QUEUE, failing=True),
         "pause": each(queue=QUEUE, paused=False),
         "publish": [event, {"topic": OWN_TOPIC, "id": "new"}],

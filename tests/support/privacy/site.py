@@ -246,6 +246,9 @@ class Site:
                     raise KeyError(self.mark("traceback"))
                 except KeyError as cause:
                     raise ValueError(self.mark("joberror")) from cause
+            if body == "cancel":
+                covey.progress(self.mark("progress"))
+                covey.cancelled(wait=60)
             return self.mark("result")
 
         queue = self.bus.queue(QUEUE)
@@ -253,6 +256,11 @@ class Site:
             queue.put("", id="done").result(60)
             with suppress(CoveyError):
                 queue.put("fail", id="failed", attempts=1).result(60)
+            queue.put("", id="cancelled", delay=600).cancel()
+            if queue.count()["cancelled"]:  # Beside a node of 0.10.0, the job is removed instead.
+                job = queue.put("cancel", id="cancelled")
+                block_until(lambda: job.info().progress, "the job's progress")
+                job.cancel()
         with covey.headers({"note": self.mark("jobheader")}):
             for id in ("ready", self.mark("jobid")):
                 queue.put(self.mark("body"), id=id)

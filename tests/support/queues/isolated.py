@@ -130,3 +130,12 @@ def wait_for_cancellation(path: str) -> None:
     Path(path).write_text("waiting")
     if covey.cancelled(wait=600):
         Path(path).write_text("cancelled")
+
+
+def stop_with_words(state: str, job: covey.RunningJob) -> None:
+    covey.register_secret("swordfish1")
+    with covey.connect_sync(state) as bus:
+        while not covey.cancelled(wait=0.01):
+            covey.progress("using swordfish1", 0.25)
+        bus.registry.put(f"/app/{job.id}", "stopped")
+        covey.progress("stopped")

@@ -12,7 +12,7 @@ from covey.cli.queue import calls, commands
 from covey.cli.root import root
 from covey.cli.web.queries import prepare
 from covey.components.interfaces.queue import PREFIX, SERVICE, STATES, job_trace_id
-from covey.errors import ConnectionLost, NoQuorum, NoService, QueuesDown, Timeout
+from covey.errors import ConnectionLost, JobNotFound, NoQuorum, NoService, QueuesDown, Timeout
 from support.nodes.output_schema import check
 from support.queue_samples import failed_job, queue_stats, stats
 from support.status import registry_keys
@@ -252,6 +252,15 @@ def test_every_batch_has_the_cutoff_of_the_first_listing(bus: Any, covey: Any, m
 def test_a_dropped_result_is_not_shown_as_null(bus: Any, covey: Any) -> None:
     bus.responses[SERVICE, "job"]["state"] = "done"
     assert "(dropped)" in covey("queue", "show", "mail", "a").stdout
+
+
+def test_a_cancelled_job_is_shown_with_its_progress_as_text(bus: Any, covey: Any) -> None:
+    progress = {"message": "half\x1b[2J", "fraction": 0.5}
+    bus.responses[SERVICE, "summary"] = failed_job("a") | {"state": "cancelled", "progress": progress}
+    bus.responses[SERVICE, "job"] = in_turn(JobNotFound("cancelled", state="cancelled"))
+    shown = covey("queue", "show", "mail", "a").stdout
+    assert "cancelled" in shown and "50% half" in shown
+    assert "\x1b" not in shown and "body" not in shown
 
 
 def test_retrying_ends_although_the_jobs_fail_again(bus: Any, covey: Any) -> None:

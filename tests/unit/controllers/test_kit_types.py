@@ -69,6 +69,7 @@ TYPE_ERRORS = [
     'reading: GpuReading = {"Waits": {"a": 1.0}}',
     'GpuResource.of(covey.Resource("Gpu", {}, "")).attributes["Waits"]',
     'covey.App("a").job("q")(chr).put(covey.connect_sync(), "text")',
+    'number: int = covey.App("a").job("q")(chr).put(covey.connect_sync(), 65).result()',
     'covey.connect_sync().registry.mirror("/app/", bool)["a"].upper()',
 ]
 

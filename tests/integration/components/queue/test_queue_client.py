@@ -383,7 +383,7 @@ async def test_a_job_that_has_lost_its_worker_is_redelivered_although_that_used_
 
 @on_node
 async def test_purge_removes_the_waiting_jobs_which_count_shows(node, queue):
-    nothing = {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 0}
+    nothing = {"ready": 0, "delayed": 0, "running": 0, "failed": 0, "done": 0, "cancelled": 0}
     assert (await queue.count(), await queue.purge()) == (nothing, 0)
     await node.bus.queue("other").put()
     await queue.put(10**6)
@@ -473,7 +473,7 @@ async def test_put_tells_whether_it_has_added_the_job(node, queue):
 
 
 @on_node
-async def test_cancel_removes_only_a_job_that_has_not_finished(node, queue):
+async def test_cancel_ends_only_a_job_that_has_not_finished(node, queue):
     assert not await queue.job("none").cancel()
     sleeper = Sleeper()
     jobs = done, running, *_ = [await queue.put(0), await queue.put(99), await queue.put(0), await queue.put(delay=99)]
@@ -481,11 +481,10 @@ async def test_cancel_removes_only_a_job_that_has_not_finished(node, queue):
         await done.result()
         await asyncio.sleep(1)
         assert [await job.state() for job in jobs] == ["done", "running", "ready", "delayed"]
-        with failing(node.bus, "remove", times=1, after_effect=True):
+        with failing(node.bus, "cancel", times=1, after_effect=True):
             assert [await job.cancel() for job in reversed(jobs)] == [True, True, True, False]
         await asyncio.wait_for(sleeper.cancelled.wait(), 5)
-    with pytest.raises(covey.JobNotFound):
-        await running.state()
+    assert await running.state() == "cancelled"
 
 
 @on_node
