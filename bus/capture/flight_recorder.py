@@ -21,7 +21,7 @@ from itertools import cycle
 from typing import Any
 
 from covey.bus.codec import MAX_BATCH_ITEMS, is_valid_envelope
-from covey.bus.messages import RESPONSE_KINDS, Envelope
+from covey.bus.messages import RESPONSE_KINDS, Envelope, Kind
 from covey.bus.routine import CHECKS, CORE_CLIENTS, PLAIN, ROUTINE_CAUSES, trace_prefixes
 from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.transport.priorities import SMALL_BYTES, without_user_label
@@ -42,6 +42,9 @@ _FULL_BLOCKS_BYTES = CAPACITY_BYTES - FAULT_BYTES - 2 * BLOCK_BYTES
 
 MAX_STORED_BODY_BYTES = 64 * 1024
 """Largest body that is stored. Of a larger one, only the size is."""
+
+MAX_STORED_LARGE_EVENTS = 4
+"""A batch of events may have this many times that size, as those in shared memory do."""
 
 MAX_UNSORTED_MESSAGES = 64
 """Small messages are sorted into the stores in runs of this many, which is faster and delays few of them."""
@@ -129,7 +132,7 @@ class Recorder:
     ) -> None:
         """Store a message, evicting old ones if necessary."""
         size = len(body)
-        if size > MAX_STORED_BODY_BYTES:
+        if size > MAX_STORED_BODY_BYTES and size > max_stored_bytes(envelope):
             body, size = size, 0
         self._unsorted.append((envelope, RingEntry(at, direction, envelope_frame, source, body, undelivered), size))
         if size > SMALL_BYTES or len(self._unsorted) >= MAX_UNSORTED_MESSAGES:
@@ -230,6 +233,13 @@ class Recorder:
         if faults := [entry for entry in self._faults.entries() if since < entry.at <= routine_since]:
             stores.append([Block.of(faults)])
         return Replay(stores, node, routine_since, self._faults.calls(), self._classes, self._built_in)
+
+
+def max_stored_bytes(envelope: Envelope) -> int:
+    """Return the size up to which the body of a message is stored."""
+    if envelope.kind is Kind.EVENT and envelope.count > 1:
+        return MAX_STORED_BODY_BYTES * min(envelope.count, MAX_STORED_LARGE_EVENTS)
+    return MAX_STORED_BODY_BYTES
 
 
 def _list_item_topics(envelope: Envelope) -> list[str]:

@@ -1,7 +1,7 @@
 """The control messages about segments, which docs/reference/wire.md describes. Pure: no I/O."""
 
 import struct
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import msgspec
 from covey.bus import codec
@@ -43,7 +43,7 @@ class Offer(msgspec.Struct, frozen=True):
             raise Malformed(f"invalid offer of a segment: {error}") from None
 
 
-class Reference(NamedTuple):
+class Reference(msgspec.Struct, frozen=True, gc=False):
     """An event whose body is the `size` bytes at `offset` in a segment. Its stamp comes just before them."""
 
     token: bytes

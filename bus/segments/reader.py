@@ -4,6 +4,7 @@ import logging
 import mmap
 import os
 from collections.abc import Callable
+from typing import Any
 
 from covey.bus.transport.free_descriptors import require_descriptors
 from covey.errors import NoDaemon
@@ -34,6 +35,9 @@ class MappedBody:
         """Return a read-only view. Raises ValueError in a forked child, for which nobody holds the slot."""
         offset = self._reference.offset
         return memoryview(self._memory)[offset : offset + self._reference.size]
+
+    def __getitem__(self, index: Any) -> Any:
+        return memoryview(self)[index]
 
     def __del__(self) -> None:
         self._segment.release(self._reference.serial)

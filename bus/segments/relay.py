@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 from covey.bus import codec
 from covey.bus.messages import SEGMENTS
 from covey.bus.peers.endpoints import LocalClient
@@ -43,6 +44,9 @@ class SharedBody:
         self.read()
         self._segment = None
 
+    def __getitem__(self, index: Any) -> Any:
+        return self.read()[index]
+
     def __len__(self) -> int:
         return self.reference.size
 
@@ -55,7 +59,7 @@ class SharedBody:
 
 
 def read_if_shared(body: Any) -> Any:
-    """Return a body in a form that can be sliced, and that holds no slot however long it is kept."""
+    """Return a body in a form that holds no slot however long it is kept."""
     return body.read() if type(body) is SharedBody else body
 
 
@@ -131,7 +135,7 @@ class Relay:
         assert subscriber.window
         sent_messages, _ = subscriber.window.totals
         self._unacknowledged.setdefault(key, deque()).append((sent_messages, body))
-        return SHARED_EVENT_ENVELOPE, body.reference._replace(envelope=envelope).encode()
+        return SHARED_EVENT_ENVELOPE, msgspec.structs.replace(body.reference, envelope=envelope).encode()
 
     def release_acknowledged(self, subscriber: LocalClient) -> None:
         """Stop holding the slots whose references a subscriber has read. It holds them itself by now."""

@@ -16,7 +16,7 @@ from .slots import Slot, Slots
 
 log = logging.getLogger(__name__)
 
-MIN_SHARED_BYTES = 48 * 1024
+MIN_SHARED_BYTES = codec.MAX_BATCH_BYTES // 2
 """The size from which an event goes through shared memory."""
 
 EVENTS_BEFORE_OFFER = 3

@@ -4,7 +4,7 @@ import time
 from typing import Any
 
 from covey.bus import codec
-from covey.bus.capture.flight_recorder import MAX_STORED_BODY_BYTES, TAP_TOPIC_PREFIX, Recorder
+from covey.bus.capture.flight_recorder import TAP_TOPIC_PREFIX, Recorder, max_stored_bytes
 from covey.bus.capture.record import CapturedMessage
 from covey.bus.capture.redaction import Redaction
 from covey.bus.capture.tap import Taps
@@ -51,7 +51,7 @@ class Capture:
                 not envelope.abouts or envelope.destination.startswith(PROVIDER_PREFIX)
             ):
                 continue
-            if type(body) is SharedBody and (self.taps or len(body) <= MAX_STORED_BODY_BYTES):
+            if type(body) is SharedBody and (self.taps or len(body) <= max_stored_bytes(envelope)):
                 body = body.read()
             self.recorder.record(now, direction, envelope, envelope_frame, source, body, undelivered)
             if self.taps:

@@ -40,6 +40,9 @@ log = logging.getLogger(__name__)
 MAX_ENVELOPE_TEXT_BYTES = 6000
 """Bytes of names, trace ids, request ids and headers in one envelope."""
 
+MAX_SHARED_BATCH_BYTES = 4 * MAX_BATCH_BYTES
+"""Size at which a batch for shared memory is full. There, the message costs much more than its bytes."""
+
 MAX_VALIDATED_NAMES = 1000
 """Size of the cache of validated names."""
 
@@ -294,8 +297,18 @@ class Outbox:
             batch = self._open_batch(batches, destination, variant)
         batch.text_size += text_size
         batch.add(variant, item, number, cause, request_id, headers)
-        if batch.size >= MAX_BATCH_BYTES:
+        if batch.size >= MAX_BATCH_BYTES and batch.size >= self._capacity_of(batch, len(item)):
             self._send_full_batch(batch)
+
+    def _is_for_segment(self, batch: Batch) -> bool:
+        """Whether a batch begins with an event that is large enough for shared memory."""
+        return bool(self.segment_writer and batch.sequence and len(batch.items[0]) >= MIN_SHARED_BYTES)
+
+    def _capacity_of(self, batch: Batch, item_size: int) -> int:
+        """Return the bytes that a batch may have with such an item. One that fills a plain batch never waits."""
+        if item_size < MAX_BATCH_BYTES and self._is_for_segment(batch):
+            return MAX_SHARED_BATCH_BYTES
+        return MAX_BATCH_BYTES
 
     def check(self, destination: str, topic: str, cluster: str, cause: str, request_id: str = "") -> None:
         """Raise TooLarge or UsageError if a message's names do not fit into an envelope. Any thread may call this."""
@@ -344,7 +357,7 @@ class Outbox:
             return None, text_size + headers_size
         added_size = text_size + variant_size + batch.added_headers_size(headers, headers_size)
         if (
-            batch.size + size > MAX_BATCH_BYTES
+            batch.size + size > self._capacity_of(batch, size)
             or len(batch.items) >= MAX_BATCH_ITEMS
             or batch.text_size + added_size > MAX_ENVELOPE_TEXT_BYTES
         ):
@@ -483,7 +496,7 @@ class Outbox:
             except (TooLarge, UsageError) as error:
                 log.warning("dropped a reply to '%.40s': %s", batch.variant[1], error)
                 return
-        if self.segment_writer and batch.sequence and len(batch.items[0]) >= MIN_SHARED_BYTES:
+        if self.segment_writer and self._is_for_segment(batch):
             self.segment_writer.send(*message)
             return
         self.connection.put(*message)

@@ -20,6 +20,7 @@ from .failing_jobs import FailingJobs
 from .faults import Faults
 from .files import Files
 from .floods import Floods
+from .frames import Frames
 from .hazards import Hazards
 from .headers import Headers
 from .holds import Holds
@@ -89,6 +90,7 @@ AREAS = (
     Actors,
     Keys,
     Events,
+    Frames,
     Calls,
     Waiting,
     Headers,

@@ -20,6 +20,7 @@ from covey.bus.segments.reader import SegmentReader
 from covey.bus.segments.segment import Segment
 from covey.bus.server.interface import call_broker
 from covey.bus.server.routing import connections
+from msgspec.structs import replace
 from support.bus.brokers import Brokers, cluster
 from support.bus.frames import Frame, list_segments, make_frame
 from support.bus.local_broker import LocalBroker, local
@@ -146,6 +147,28 @@ async def test_taps_and_plain_sockets_get_the_bytes(local: LocalBroker, publishe
     assert "123456789012" not in repr(record)
 
 
+@pytest.mark.parametrize("keeps_encoding", [False, True])
+async def test_a_burst_of_medium_events_shares_slots_and_reaches_everybody(
+    local: LocalBroker, publisher: Client, references: list[Reference], keeps_encoding: bool
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
+    socket = await local.subscriber("camera")
+    bodies = [frame(number, 60_000) for number in range(8)]
+    async with local.bus.subscribe("camera") as events:
+        events.keeps_encoding = keeps_encoding
+        for body in bodies:
+            await publisher.publish("camera", body)
+        assert [(await anext(events)).body for _ in bodies] == bodies
+    assert len(references) == 2
+    assert msgspec.msgpack.decode((await socket.recv_multipart())[2]) == bodies[:4]
+    assert (await anext(local.bus.subscribe("camera"))).body == bodies[-1]
+    assert (await local.bus.call("bus", "retained", topic="camera"))[0]["body"] == bodies[-1]
+    broker = call_broker(local.bus)
+    attached = await broker.tap_attach(filter='topic == "camera"', payload=True, last=60)
+    records = (await broker.tap_next(tap=attached.tap, wait=10)).records
+    assert records[0].payload_bytes > 60_000
+
+
 async def test_another_node_gets_the_bytes(folder: Path, references: list[Reference]) -> None:
     async with cluster(folder, running=2) as (first, second):
         await pass_frames(first, second, WARM_UP_FRAMES + 3, node=1)
@@ -219,7 +242,7 @@ def test_a_reference_that_outlives_its_broker_does_not_find_a_later_event(has_pu
     sender = writer.SegmentWriter(lambda envelope, body: sent.append(body))
     for _ in range(writer.EVENTS_BEFORE_OFFER):
         sender.send(b"envelope", b"warm-up")
-    offer = msgspec.structs.replace(Offer.decode(sent[-2]), pid=os.getpid())
+    offer = replace(Offer.decode(sent[-2]), pid=os.getpid())
     broker = Segment.open(offer, os.geteuid())
     broker.hold_all()
     subscriber = SegmentReader(lambda topic, body: None)
@@ -303,23 +326,23 @@ async def test_invalid_references_and_offers_are_counted_and_dropped(
 ) -> None:
     await pass_frames(publisher, local.bus, WARM_UP_FRAMES + 1)
     (used,) = references
-    new = used._replace(serial=used.serial + 1)
+    new = replace(used, serial=used.serial + 1)
     request = codec.encode_envelope(Envelope(Kind.REQUEST, (1,), "", "bus", "bus.ping"))
     invalid = [
         used,
-        new._replace(token=bytes(16)),
-        new._replace(offset=SEGMENT_BYTES - 1),
-        new._replace(size=codec.MAX_BODY_BYTES + 1),
-        new._replace(serial=2**64 - 1),
-        new._replace(envelope=b""),
-        new._replace(envelope=request),
+        replace(new, token=bytes(16)),
+        replace(new, offset=SEGMENT_BYTES - 1),
+        replace(new, size=codec.MAX_BODY_BYTES + 1),
+        replace(new, serial=2**64 - 1),
+        replace(new, envelope=b""),
+        replace(new, envelope=request),
     ]
     for reference in invalid:
         publisher._outbox.connection.put(SHARED_EVENT_ENVELOPE, reference.encode())
     publisher._send_control(protocol.OFFER, b"\xc1")
     await publisher.flush()
     # Another client knows the token, but cannot publish from the segment.
-    local.bus._outbox.connection.put(SHARED_EVENT_ENVELOPE, new._replace(serial=100).encode())
+    local.bus._outbox.connection.put(SHARED_EVENT_ENVELOPE, replace(new, serial=100).encode())
     await local.bus.call("bus", "ping")
     assert local.counters["malformed"] == len(invalid) + 2
     assert references == [used]
