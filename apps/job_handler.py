@@ -97,7 +97,7 @@ class JobDecorator(Protocol):
     """What `App.job` returns. It tells a type checker the result's type, whether or not the function is async."""
 
     @overload
-    def __call__[**Parameters, Result](  # type: ignore[overload-overlap]
+    def __call__[**Parameters, Result](
         self, function: Callable[Parameters, Coroutine[Any, Any, Result]], /
     ) -> JobHandler[Callable[Parameters, Coroutine[Any, Any, Result]], Result]: ...
 

@@ -105,8 +105,8 @@ def _group_steps(changes: Changes) -> Iterator[list[_Step]]:
         if key not in changes.jobs:
             yield [_store_cancelled(key, job)]
     for (kind, name), text in changes.notes.items():
-        key = f"{PREFIX}{kind}/{blake2b(name.encode(), digest_size=16).hexdigest()}"  # A name may not fit into a key.
-        yield [_Step([put(key, None if text is None else [name, text])])]
+        digest = blake2b(name.encode(), digest_size=16).hexdigest()  # A name may not fit into a key.
+        yield [_Step([put(f"{PREFIX}{kind}/{digest}", None if text is None else [name, text])])]
     for subscription, exists in changes.subscriptions.items():
         yield [_Step([put(format_subscription_key(*subscription), {} if exists else None)])]
     for name in changes.unused_bodies:

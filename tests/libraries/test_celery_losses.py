@@ -98,9 +98,8 @@ def test_each_task_of_a_killed_worker_ends_as_if_its_pool_process_had_died(node,
             with pytest.raises(WorkerLostError):
                 result.get(TIMEOUT_SECONDS)
         assert (finished.get(TIMEOUT_SECONDS), changed.get(TIMEOUT_SECONDS)) == (42, None)
-        block_until(
-            lambda: queue.count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 7, "done": 2, "cancelled": 0}
-        )
+        expected = {"ready": 0, "delayed": 0, "running": 0, "failed": 7, "done": 2, "cancelled": 0}
+        block_until(lambda: queue.count() == expected)
         expected = [("task-failed", result.id) for result in [*lost.values(), *unreadable]]
         expected.append(("task-succeeded", finished.id))
 

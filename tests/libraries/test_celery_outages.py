@@ -171,9 +171,8 @@ def test_a_task_that_has_raised_is_found_by_its_id_and_can_be_retried(cluster, s
     show = [sys.executable, "-Pm", "covey.cli", "queue", "show", queue.name, result.id]
     assert step.delay("retried", retries=1)
     with running_worker(cluster[1], tmp_path, "-c", "1", "-P", pool):
-        block_until(
-            lambda: queue.count() == {"ready": 0, "delayed": 0, "running": 0, "failed": 1, "done": 2, "cancelled": 0}
-        )
+        expected = {"ready": 0, "delayed": 0, "running": 0, "failed": 1, "done": 2, "cancelled": 0}
+        block_until(lambda: queue.count() == expected)
         shown = subprocess.check_output(show, env=cluster[1].environment, text=True)
         assert all(text in shown for text in ("KeyError: 'broken'", "raise KeyError(name)", r"[[\"broken\"]")), shown
         assert not [each for each in cluster[1].call("covey-queue", "findings") if each["subject"] == queue.name]
