@@ -7,10 +7,13 @@ import covey
 from fastapi import FastAPI, Query, Request
 from fastapi.responses import FileResponse, JSONResponse
 from orders import MIDDLEWARE, Order
+from pydantic import StringConstraints
 from warehouse import take_inventory
 
 GIVE_UP_AFTER = "2s"
 """How long an outage may hold a request."""
+
+JobId = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]{1,40}$")]
 
 api = FastAPI(lifespan=covey.App("web", middleware=MIDDLEWARE).asgi_lifespan)
 
@@ -38,7 +41,7 @@ async def start_inventory(request: Request, shelves: Annotated[int, Query(ge=1, 
 
 
 @api.get("/inventories/{job_id}")
-async def show_inventory(job_id: str, request: Request) -> dict[str, object]:
+async def show_inventory(job_id: JobId, request: Request) -> dict[str, object]:
     job: covey.Job = request.state.bus.queue("inventory").job(job_id)
     info = await job.info(give_up_after=GIVE_UP_AFTER)
     return {
@@ -51,7 +54,7 @@ async def show_inventory(job_id: str, request: Request) -> dict[str, object]:
 
 
 @api.delete("/inventories/{job_id}")
-async def cancel_inventory(job_id: str, request: Request) -> dict[str, bool]:
+async def cancel_inventory(job_id: JobId, request: Request) -> dict[str, bool]:
     return {"cancelled": await request.state.bus.queue("inventory").job(job_id).cancel(give_up_after=GIVE_UP_AFTER)}
 
 

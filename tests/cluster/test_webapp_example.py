@@ -102,7 +102,8 @@ def check_inventory(port: int) -> None:
     assert fetch(port, long, "DELETE") == (200, {"cancelled": True})
     block_until(lambda: read(long, "message").startswith("stopped at shelf"), "the handler's last words")
     assert read(long, "state") == "cancelled"
-    assert fetch(port, "/inventories/none") == fetch(port, "/inventories/%C3%A9") == (404, {"error": "not found"})
+    assert fetch(port, "/inventories/none") == (404, {"error": "not found"})
+    assert fetch(port, "/inventories/%C3%A9")[0] == 422
 
 
 @pytest.mark.cluster
