@@ -26,9 +26,9 @@ _OFFER_ENVELOPE = codec.encode_envelope(Envelope(Kind.CONTROL, topic=OFFER))
 
 
 class SegmentWriter:
-    """Sends the large events of one connection to one broker. `put(envelope, body)` sends a message."""
+    """Sends the large events of one connection to one broker. `put(envelope, body, shared_bytes)` sends."""
 
-    def __init__(self, put: Callable[[bytes, bytes], None]) -> None:
+    def __init__(self, put: Callable[[bytes, bytes, int], None]) -> None:
         self._put = put
         self._events = 0
         self._pool: _Pool | None = None
@@ -39,9 +39,9 @@ class SegmentWriter:
         if self._events == EVENTS_BEFORE_OFFER:
             self._offer_segment()
         if self._pool and (reference := self._pool.store(envelope, body)):
-            self._put(SHARED_EVENT_ENVELOPE, reference.encode())
+            self._put(SHARED_EVENT_ENVELOPE, reference.encode(), len(body))
         else:
-            self._put(envelope, body)
+            self._put(envelope, body, 0)
 
     def _offer_segment(self) -> None:
         try:
@@ -51,7 +51,7 @@ class SegmentWriter:
         except (OSError, NoDaemon) as error:
             log.debug("large events go through the socket: %s", error)
             return
-        self._put(_OFFER_ENVELOPE, codec.encode(Offer(segment.token, segment.file.fileno())))
+        self._put(_OFFER_ENVELOPE, codec.encode(Offer(segment.token, segment.file.fileno())), 0)
 
 
 class _Pool:

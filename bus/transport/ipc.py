@@ -9,6 +9,7 @@ import functools
 import logging
 import os
 import sys
+from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -39,6 +40,13 @@ MAX_UNCONFIRMED_EVENT_BYTES = MAX_UNCONFIRMED_BYTES // 2
 
 SYNC_BYTES = 1024 * 1024
 """Bytes after which the broker is asked to confirm."""
+
+MAX_UNCONFIRMED_SHARED_BYTES = MAX_UNCONFIRMED_EVENT_BYTES // 2
+"""Bytes in shared memory above which an event waits. A broker that was delayed routes them all at once, so they must
+fit into a subscriber's window."""
+
+SYNC_SHARED_BYTES = MAX_UNCONFIRMED_SHARED_BYTES // 2
+"""Like `SYNC_BYTES`, for shared memory."""
 
 KERNEL_BUFFER_BYTES = 64 * 1024
 """Bytes that the kernel holds for a broker that is not reading."""
@@ -98,7 +106,7 @@ class IpcConnection:
     @property
     def is_behind(self) -> bool:
         """Whether the broker reads more slowly than this client sends. Any thread may ask."""
-        return self.sent_bytes - self._confirmed_bytes > 3 * SYNC_BYTES
+        return self.sent_bytes - self._confirmed_bytes > 3 * SYNC_BYTES or not self.has_room_for_events
 
     @property
     def full(self) -> bool:
@@ -113,6 +121,8 @@ class IpcConnection:
     @property
     def has_room_for_events(self) -> bool:
         """Whether an event may be sent without waiting."""
+        if self._unconfirmed_shared_bytes >= MAX_UNCONFIRMED_SHARED_BYTES:
+            return False
         return self.sent_bytes - self._confirmed_bytes < MAX_UNCONFIRMED_EVENT_BYTES or not self.channel
 
     async def wait_for_room(self) -> None:
@@ -133,13 +143,23 @@ class IpcConnection:
         dealer.connect(self._endpoint)
         return dealer
 
-    def put(self, envelope: bytes, body: Any) -> None:
-        """Send a message. A large body is not copied and must not change."""
+    def put(self, envelope: bytes, body: Any, shared_bytes: int = 0) -> None:
+        """Send a message, which may refer to `shared_bytes`. A large body is not copied and must not change."""
         if self._dealer and self._dealer.ready:
             self._dealer.send([envelope, body])
             self.sent_bytes += len(envelope) + len(body)
+            if shared_bytes:
+                self._count_shared(shared_bytes)
             if self.sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
                 self.request_confirmation()
+
+    def _count_shared(self, size: int) -> None:
+        self._unconfirmed_shared_bytes += size
+        self._unsynced_shared_bytes += size
+        if self._unsynced_shared_bytes >= SYNC_SHARED_BYTES:
+            self._synced_shared.append((self.sent_bytes, self._unsynced_shared_bytes))
+            self._unsynced_shared_bytes = 0
+            self.request_confirmation()
 
     def request_confirmation(self) -> None:
         """Ask the broker to confirm the messages so far, if it is connected."""
@@ -198,6 +218,8 @@ class IpcConnection:
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
         self.sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
+        self._unconfirmed_shared_bytes = self._unsynced_shared_bytes = 0
+        self._synced_shared: deque[tuple[int, int]] = deque()  # A value of `sent_bytes`, and what it will confirm.
         self._progressed.set()
 
     def _connect(self) -> None:
@@ -250,6 +272,8 @@ class IpcConnection:
         """
         if frames[0] == SYNC_ENVELOPE:
             self._confirmed_bytes = int.from_bytes(frames[1], "big")
+            while self._synced_shared and self._synced_shared[0][0] <= self._confirmed_bytes:
+                self._unconfirmed_shared_bytes -= self._synced_shared.popleft()[1]
             self._progressed.set()
             self.on_confirmed(self._confirmed_bytes)
         elif len(frames) == 3:

@@ -18,7 +18,7 @@ from covey.bus import codec
 from covey.bus.messages import Kind
 from covey.bus.rpc.services.service import current_cause
 from covey.components.client.blocking import send_queue
-from covey.components.client.blocking.send_queue import BURST_MESSAGES, MAX_QUEUED_ITEM_BYTES, MAX_QUEUED_MESSAGES
+from covey.components.client.blocking.send_queue import BURST_MESSAGES, MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES
 from support.blocking import PATIENCE, held, stopped
 from support.waiting import block_until
 
@@ -223,7 +223,7 @@ def test_middleware_sees_each_message_of_a_burst(daemon: testing.Node, topic: st
     assert seen == [*(("out", number) for number in range(50)), ("in", 0), ("in", 1)]
 
 
-@pytest.mark.parametrize(("size", "limit"), [(1, MAX_QUEUED_MESSAGES), (MAX_QUEUED_ITEM_BYTES, 1)])
+@pytest.mark.parametrize(("size", "limit"), [(1, MAX_QUEUED_MESSAGES), (MAX_QUEUED_BYTES // 4, 4)])
 def test_a_full_queue_makes_the_sender_wait(bus: covey.SyncConnection, topic: str, size: int, limit: int) -> None:
     def publish() -> None:
         for _ in range(limit + 5):

@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 BURST_MESSAGES, BURST_GAP_SECONDS = 10, 0.05
 """A burst begins after this many messages without such a gap between them."""
 
-MAX_QUEUED_MESSAGES, MAX_QUEUED_ITEM_BYTES = 500, 16 * 1024
-"""With more messages, or after a larger one, the calling thread waits until the loop has taken them."""
+MAX_QUEUED_MESSAGES, MAX_QUEUED_BYTES = 500, 1024 * 1024
+"""With more, the calling thread waits until the loop has taken them. Each counts with the size of the newest."""
 
 
 class SendQueue:
@@ -75,7 +75,8 @@ class SendQueue:
         if self._scheduled_after != turns:
             self._loop.call_soon(self._send_queued)
             self._scheduled_after = turns
-        if len(self._messages) >= MAX_QUEUED_MESSAGES or len(message.item) > MAX_QUEUED_ITEM_BYTES:
+        count = len(self._messages)
+        if count >= MAX_QUEUED_MESSAGES or count * len(message.item) > MAX_QUEUED_BYTES:
             with suppress(ConnectionLost):  # Closing has sent the message.
                 self._loop.run(lambda: None)
 

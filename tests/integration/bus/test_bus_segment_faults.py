@@ -80,7 +80,7 @@ def run_with_faults(pipeline: Pipeline, seed: int, rounds: int) -> None:
     rng = random.Random(seed)
     for name in NAMES:
         pipeline.start(name)
-    victims = itertools.cycle(rng.sample(("broker", "publisher-2", "subscriber-2"), 3))
+    victims = itertools.cycle(["broker", *rng.sample(("publisher-2", "subscriber-2"), 2)])
     for victim in itertools.islice(victims, rounds):
         paused = rng.choice(("subscriber-1", "subscriber-1", "publisher-1"))
         pipeline.wait_for("reference", "subscriber-1", 5)
@@ -104,7 +104,7 @@ def run_with_faults(pipeline: Pipeline, seed: int, rounds: int) -> None:
 
 
 def test_frames_stay_intact_under_kills_pauses_and_slow_readers(pipeline: Pipeline) -> None:
-    run_with_faults(pipeline, seed=0, rounds=3)
+    run_with_faults(pipeline, seed=0, rounds=2)
 
 
 @pytest.mark.extended

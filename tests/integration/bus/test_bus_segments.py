@@ -1,5 +1,6 @@
 """Large events in shared memory, between clients and brokers in the test's own process."""
 
+import asyncio
 import fcntl
 import os
 import random
@@ -133,6 +134,29 @@ async def test_an_event_that_is_sent_again_does_not_release_the_slot_of_its_unre
         assert [(await anext(unread)).body for _ in range(15)] == [frame(number) for number in range(15)]
 
 
+async def test_a_reader_of_the_latest_event_gets_a_reference(
+    local: LocalBroker, publisher: Client, references: list[Reference]
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES + 3, latest=True)
+    assert references
+
+
+async def test_a_burst_waits_for_the_broker_instead_of_overflowing_a_subscribers_window(
+    local: LocalBroker, publisher: Client
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
+    body = bytes(3_000_000)
+
+    async def publish() -> None:
+        for _ in range(20):
+            await publisher.publish("camera", body)
+
+    async with local.bus.subscribe("camera") as events, asyncio.TaskGroup() as tasks:
+        publishing = tasks.create_task(publish())
+        assert (await anext(events)).sequence == 1
+        assert not publishing.done()
+
+
 @pytest.mark.parametrize("size", [50_000, SIZE])
 async def test_taps_and_plain_sockets_get_the_bytes(local: LocalBroker, publisher: Client, size: int) -> None:
     await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
@@ -239,7 +263,7 @@ async def test_a_new_segment_is_used_after_a_restart_of_the_broker(folder: Path,
 @pytest.mark.parametrize("has_publisher_exited", [False, True])
 def test_a_reference_that_outlives_its_broker_does_not_find_a_later_event(has_publisher_exited: bool) -> None:
     sent: list[bytes] = []
-    sender = writer.SegmentWriter(lambda envelope, body: sent.append(body))
+    sender = writer.SegmentWriter(lambda envelope, body, shared_bytes: sent.append(body))
     for _ in range(writer.EVENTS_BEFORE_OFFER):
         sender.send(b"envelope", b"warm-up")
     offer = replace(Offer.decode(sent[-2]), pid=os.getpid())
