@@ -11,6 +11,7 @@ import covey
 
 from .asgi import running_in_server
 from .copy import Copy, Handlers
+from .events import EventOptions
 from .job_handler import JobDecorator, add_put
 from .jobs import QueuePlan
 from .parameters import check_parameters
@@ -78,23 +79,26 @@ class App:
         return function
 
     def event[Function: Callable[..., Any]](
-        self, topic: str, *, queue: str | None = None, **options: Any
+        self, topic: str, *, queue: str | None = None, latest: bool = False, retained: bool = False, **options: Any
     ) -> Callable[[Function], Function]:
         """Handle the events of a topic, or of all topics that match `prefix.*`. The first parameter gets the body.
 
         Without `queue`, each copy of the app gets the events of all nodes while it runs. A parameter `event` gets the
-        `Event`.
+        `Event`. With `latest`, a handler that falls behind skips to the newest event of each topic. With `retained`, it
+        first gets the retained events, again at each start.
 
         With `queue`, the copies share the durable events, as jobs of that queue. `options` are those of `Queue.work`.
         """
         _require_name(topic, '@app.event("TOPIC")')
         if options and queue is None:
             raise covey.UsageError(f"the option `{min(options)}` of an event's handler needs `queue`")
+        if queue is not None and (latest or retained):
+            raise covey.UsageError("`latest` and `retained` are for plain events", "a queue gets every durable event")
 
         def register(function: Function) -> Function:
             check_parameters(function, "event" if queue is None else "job")
             if queue is None:
-                self._handlers.events.append((topic, function))
+                self._handlers.events.append((EventOptions(topic, latest, retained), function))
             else:
                 self._plan(queue).add(topic, function, options)
             return function

@@ -23,7 +23,7 @@ from typing import Any
 
 import covey
 
-from .events import EventReader
+from .events import EventOptions, EventReader
 from .handler import BodyHandler, Connections, Function, make_method, needs_blocking_connection, run_on_own_thread
 from .jobs import QueuePlan, working
 from .listing import list_subscriptions
@@ -53,10 +53,10 @@ running_copies: dict[Copy, asyncio.AbstractEventLoop] = {}
 
 @dataclass
 class Handlers:
-    """The functions of an app. `events` has those for plain events, each after its topic."""
+    """The functions of an app. `events` has those for plain events, each after its options."""
 
     methods: dict[str, Function] = field(default_factory=dict)
-    events: list[tuple[str, Function]] = field(default_factory=list)
+    events: list[tuple[EventOptions, Function]] = field(default_factory=list)
     queues: dict[str, QueuePlan] = field(default_factory=dict)
 
     def functions(self) -> list[Function]:
@@ -144,7 +144,7 @@ class Copy:
         bus = self.connections.asyncio
         # An unsuitable function is reported before anything has started.
         methods = {name: make_method(each, self.connections, threads) for name, each in self.handlers.methods.items()}
-        events = [(topic, BodyHandler(self.connections.bind(each), "event")) for topic, each in self.handlers.events]
+        events = [(wanted, BodyHandler(self.connections.bind(each), "event")) for wanted, each in self.handlers.events]
         routes = {name: plan.make_routes(self.connections) for name, plan in self.handlers.queues.items()}
 
         workers_bus = own_bus = bus
@@ -156,8 +156,8 @@ class Copy:
             for topic in plan.topics:  # A worker renews the subscriptions of its own connection.
                 await self._when_node_allows(partial(workers_bus.queue(plan.name).subscribe, topic))
         await self._enter_lifespan()
-        for topic, handler in events:
-            self.readers.append(await self._when_node_allows(partial(self._subscribe, topic, handler, threads)))
+        for wanted, handler in events:
+            self.readers.append(await self._when_node_allows(partial(self._subscribe, wanted, handler, threads)))
         reading: list[asyncio.Task[object]] = []
         self._stack.push_async_callback(self._stop_reading, reading)
         if methods:
@@ -206,8 +206,10 @@ class Copy:
         enable_loggers()  # The lifespan may have configured logging.
         self._stack.push_async_callback(self._leave_lifespan, stack)
 
-    async def _subscribe(self, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> EventReader:
-        reader = EventReader(self.connections.asyncio, topic, handler, threads)
+    async def _subscribe(
+        self, options: EventOptions, handler: BodyHandler, threads: covey.HandlerThreads
+    ) -> EventReader:
+        reader = EventReader(self.connections.asyncio, options, handler, threads)
         await self._stack.enter_async_context(reader.subscription)
         return reader
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from functools import partial
+from typing import NamedTuple
 
 import covey
 import msgspec
@@ -20,11 +21,22 @@ LOSS_POLL_SECONDS = 0.5
 """How often losses are logged. They are polled, because no event need follow them."""
 
 
+class EventOptions(NamedTuple):
+    """Which events a handler gets: the arguments of `App.event`."""
+
+    topic: str
+    latest: bool
+    retained: bool
+
+
 class EventReader:
     """A subscription to the events of all nodes, and its handler."""
 
-    def __init__(self, bus: covey.Connection, topic: str, handler: BodyHandler, threads: covey.HandlerThreads) -> None:
-        self.subscription = bus.subscribe(topic, node="all")
+    def __init__(
+        self, bus: covey.Connection, options: EventOptions, handler: BodyHandler, threads: covey.HandlerThreads
+    ) -> None:
+        self.subscription = bus.subscribe(options.topic, node="all", latest=options.latest)
+        self._options = options
         # A subscription leaves its middleware before the reader gets the event. Here it must also wrap the handler.
         self._middleware = self.subscription.middleware
         self.subscription.middleware = ()
@@ -46,7 +58,8 @@ class EventReader:
         watching = asyncio.create_task(self._watch_losses())
         try:
             async for event in self.subscription:
-                if not event.welcome:  # It is older than this copy, and would be handled again after each restart.
+                # A retained event is older than this copy, and is handled again after each restart.
+                if self._options.retained or not event.welcome:
                     self._is_handling = True
                     await self._handle(event)
                     self._is_handling = False
@@ -71,6 +84,8 @@ class EventReader:
 
     async def catch_up(self, running: asyncio.Task[object], seconds: float) -> None:
         """Wait up to `seconds` until the task of `run` has no event to handle."""
+        if self._options.latest:  # Its handler is slower than the events, so there would always be another.
+            await self.subscription.aclose()
         now = asyncio.get_running_loop().time
         deadline = now() + seconds
         while self.is_busy and now() < deadline and not running.done():
@@ -78,7 +93,9 @@ class EventReader:
 
     async def _handle(self, event: covey.Event) -> None:
         """Run the handler inside the middleware, and report its failure."""
-        message = covey.Message("event", event.topic, dict(event.headers), event.body, event.source)
+        message = covey.Message(
+            "event", event.topic, dict(event.headers), event.body, event.source, welcome=event.welcome
+        )
         body = msgspec.Raw(event.encoded_body) if event.encoded_body else event.body
         handle = partial(self._handler.run, body, event, self._threads)
         try:

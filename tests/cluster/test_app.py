@@ -482,6 +482,41 @@ def test_no_event_is_retained_from_an_earlier_test(apps: Apps, repetition: int) 
         assert not events.get(TIMEOUT_SECONDS).welcome
 
 
+def test_a_handler_gets_the_retained_events_only_if_it_asks(apps: Apps) -> None:
+    app = covey.App("late")
+    plain, asking = [], []
+    app.event("mode")(lambda mode: plain.append(mode))
+    app.event("mode", retained=True)(lambda mode, event: asking.append((mode, event.welcome)))
+    apps.bus.publish("mode", "before")
+    apps.bus.flush()
+    apps.start(app)
+    apps.bus.publish("mode", "after")
+    apps.wait_until_idle()
+    assert (plain, asking) == (["after"], [("before", True), ("after", False)])
+
+
+def test_a_latest_handler_that_blocks_the_loop_skips_to_the_newest_event(apps: Apps) -> None:
+    app = covey.App("viewer")
+    seen = []
+    has_published = threading.Event()
+
+    @app.event("frame", latest=True)
+    async def show(number: int) -> None:
+        seen.append(number)
+        has_published.wait(TIMEOUT_SECONDS)
+
+    apps.start(app)
+    with covey.connect_sync(apps.bus.state_directory) as camera:
+        camera.publish("frame", 0)
+        block_until(lambda: seen)
+        for number in range(1, 20):
+            camera.publish("frame", number)
+            camera.flush()
+    has_published.set()
+    apps.wait_until_idle()
+    assert seen == [0, 19]
+
+
 def test_bad_events_harm_only_themselves(
     apps: Apps, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -258,8 +258,13 @@ def test_a_stopped_broker_causes_overloaded_and_no_loss(
 
 
 def test_queued_messages_are_sent_although_the_connection_has_filled_up(
-    daemon: testing.Node, bus: covey.SyncConnection, peer: covey.SyncConnection, topic: str
+    daemon: testing.Node,
+    bus: covey.SyncConnection,
+    peer: covey.SyncConnection,
+    topic: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("covey.bus.rpc.client.DEFAULT_TIMEOUT_SECONDS", 0.05)
     outbox = bus._bus._outbox
 
     def fill() -> None:

@@ -114,6 +114,12 @@ def test_put_checks_the_body_and_its_queue() -> None:
     assert bus.queue.mock_calls == [call("mail"), call().put("text", delay=1), call("ticks"), call().put(None)]
 
 
+@pytest.mark.parametrize("option", ["latest", "retained"])
+def test_a_queue_has_no_options_of_plain_events(option: str) -> None:
+    with pytest.raises(covey.UsageError, match="for plain events"):
+        covey.App("a").event("t", queue="q", **{option: True})
+
+
 def test_a_method_takes_no_name() -> None:
     with pytest.raises(covey.UsageError, match="expected a function"):
         covey.App("a").method("name")

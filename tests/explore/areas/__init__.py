@@ -34,6 +34,7 @@ from .locks import Locks
 from .logs import Logs
 from .lost_owners import LostOwners
 from .moves import Moves
+from .newest_events import NewestEvents
 from .nodes import Nodes
 from .one_use_names import OneUseNames
 from .outcomes import Outcomes
@@ -90,6 +91,7 @@ AREAS = (
     Actors,
     Keys,
     Events,
+    NewestEvents,
     Frames,
     Calls,
     Waiting,
