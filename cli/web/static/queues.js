@@ -34,7 +34,7 @@ function queueTable(rows) {
   return table([
     ["Queue", (row) => [h("a", { href: href("queues", { queue: row.name }) }, row.name), marks(row)], "strong"],
     ...Object.entries(STATES).map(([state, title]) => [title, jobsIn(state), "number"]),
-    ["Oldest", (row) => (row.ready ? duration(Math.round(row.oldest_seconds)) : null), "number"],
+    ["Oldest", (row) => (row.ready > (row.held_up ?? 0) ? duration(Math.round(row.oldest_seconds)) : null), "number"],
     ["Workers", (row) => h("span", { class: row.ready > 0 && !row.workers && "loss" }, count(row.workers)), "number"],
     ["Size", (row) => bytes(row.bytes), "number"],
   ], rows, "No queue has jobs or workers");
@@ -97,6 +97,8 @@ function jobDetails(job) {
       ["Trace", traceLink(job.cause, job.trace)],
       job.topic && ["Topic", job.topic],
       job.progress && ["Progress", progressOf(job)],
+      job.key && ["Key", job.key],
+      job.waits_for && ["Waits for", h("a", { href: href("job", { queue: job.queue, id: job.waits_for }) }, job.waits_for)],
       ["Attempts", `${job.attempt} of ${job.attempts}`],
       ["Added", ago(job.created * 1000)],
       ["Last change", ago(job.since * 1000)],

@@ -50,7 +50,7 @@ def _bus(site: Site) -> dict[str, Arguments]:
 
 def _queues() -> dict[str, Arguments]:
     queues = (QUEUE, EVENTS_QUEUE, OWN_QUEUE, marker(PUBLIC))
-    ids = ("ready", "done", "failed", "cancelled")
+    ids = ("ready", "done", "failed", "cancelled", "held")
     event = {"topic": DURABLE_TOPIC, "id": "new"}
     methods = {
         "cancel": each(queue=QUEUE, id="failed"),

@@ -267,6 +267,10 @@ class Site:
         self.bus.queue(marker(PUBLIC)).put(self.mark("body"))
         self.bus.queue(OWN_QUEUE).put(marker(OWN), id="ready")
         self.bus.queue(EVENTS_QUEUE).subscribe(DURABLE_TOPIC)
+        if queue.count()["cancelled"]:  # Beside a node of 0.10.0, a key is refused.
+            for id in (self.mark("jobahead"), "held"):
+                queue.put(id=id, key=self.mark("jobkey"))
+            self.bus.publish(DURABLE_TOPIC, None, durable=True, key=self.mark("eventkey"))
 
     def _use_group(self) -> None:
         def call(method: str, **arguments: Any) -> Any:
