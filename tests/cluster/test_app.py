@@ -485,8 +485,15 @@ def test_no_event_is_retained_from_an_earlier_test(apps: Apps, repetition: int) 
 def test_a_handler_gets_the_retained_events_only_if_it_asks(apps: Apps) -> None:
     app = covey.App("late")
     plain, asking = [], []
-    app.event("mode")(lambda mode: plain.append(mode))
-    app.event("mode", retained=True)(lambda mode, event: asking.append((mode, event.welcome)))
+
+    @app.event("mode")
+    def follow(mode: str) -> None:
+        plain.append(mode)
+
+    @app.event("mode", retained=True)
+    def restore(mode: str, event: covey.Event) -> None:
+        asking.append((mode, event.welcome))
+
     apps.bus.publish("mode", "before")
     apps.bus.flush()
     apps.start(app)

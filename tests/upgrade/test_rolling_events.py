@@ -33,17 +33,19 @@ async def test_a_late_joiner_ends_with_the_newest_event(
 ) -> None:
     await brokers.publish(first, "old")
     await brokers.publish(second, "new")
-    async with covey.connect(brokers.folder / str(joiner)) as bus:
-        async with bus.subscribe("job.*", node="all", latest=latest) as events:
-            bodies = [(await anext(events)).body]
-            for node in (OLD, NEW):  # A response follows that node's retained events.
-                await bus.call("bus", "ping", node=node)
-            await bus.publish("job.end", "end")
-            await bus.flush()
-            while bodies[-1] != "end":
-                bodies.append((await anext(events)).body)
-            assert bodies in (["old", "new", "end"], ["new", "end"])
-            assert events.missed == 0
+    async with (
+        covey.connect(brokers.folder / str(joiner)) as bus,
+        bus.subscribe("job.*", node="all", latest=latest) as events,
+    ):
+        bodies = [(await anext(events)).body]
+        for node in (OLD, NEW):  # A response follows that node's retained events.
+            await bus.call("bus", "ping", node=node)
+        await bus.publish("job.end", "end")
+        await bus.flush()
+        while bodies[-1] != "end":
+            bodies.append((await anext(events)).body)
+        assert bodies in (["old", "new", "end"], ["new", "end"])
+        assert events.missed == 0
 
 
 @pytest.mark.parametrize("viewer", [OLD, NEW])
