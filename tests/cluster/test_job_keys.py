@@ -20,6 +20,10 @@ def test_the_jobs_of_a_key_keep_their_order_through_a_restore_to_etcd(nodes: Cal
         assert process.code == 0, process
         return " ".join(process.out.split())
 
+    def handle(body: str) -> None:
+        handled.append(body)
+
+    handled: list[str] = []
     key = ("--key", "doc \x1b[2J")
     run("queue", "subscribe", "q", "topic")
     run("queue", "put", "q", "0", "--id", "old", *key)
@@ -42,10 +46,9 @@ def test_the_jobs_of_a_key_keep_their_order_through_a_restore_to_etcd(nodes: Cal
         node.start()
         node.wait_online()
         run("cluster", "resume", "--yes")
-        handled: list[str] = []
         with covey.connect_sync(node.state) as bus:
             last = bus.queue("q").put("4", key=key[1])
-            with bus.queue("q").work(lambda body: handled.append(body), concurrency=4):
+            with bus.queue("q").work(handle, concurrency=4):
                 last.result(PATIENCE)
         node.stop()
     assert handled == list("1234")
