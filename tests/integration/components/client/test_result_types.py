@@ -435,4 +435,6 @@ async def test_methods_streams_and_jobs(node, middleware):
     job = app.job("lookups")(later)
     async with app.running(node.state):
         assert await bus.call("accounts", "later") == PUBLIC
-        assert await (await job.put(bus, 1)).result(60) == PUBLIC
+        added = await job.put(bus, 1)
+        assert await bus.queue(added.queue).job(added.id).result(60) == PUBLIC
+        assert await added.result() == User(name="ada")
