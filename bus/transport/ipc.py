@@ -218,7 +218,8 @@ class IpcConnection:
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
         self.sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
-        self._unconfirmed_shared_bytes = self._unsynced_shared_bytes = 0
+        self._unconfirmed_shared_bytes: int = 0
+        self._unsynced_shared_bytes: int = 0
         self._synced_shared: deque[tuple[int, int]] = deque()  # A value of `sent_bytes`, and what it will confirm.
         self._progressed.set()
 

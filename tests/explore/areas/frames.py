@@ -27,15 +27,15 @@ class Frames(Area):
                         self.world.report("frame-damaged", f"{node} got {event.topic} #{event.sequence} changed")
 
     @step("events", weight=3, count=(5, 40), size=(64_000, 1_000_000), seconds=(0.001, 0.5), exits=(False, True))
-    async def publish_frames(self, count: int, size: int, seconds: float, exits: bool) -> None:
+    async def run_camera(self, count: int, size: int, seconds: float, exits: bool) -> None:
         """A camera publishes while the next steps run. Its readers are fast, slow, and on another node."""
         if not self._has_readers:
             self._has_readers = True
             for node, seconds_per_frame in (("n1", 0), ("n1", 3), ("n2", 0)):
                 self.world.spawn(self._read(node, seconds_per_frame))
-        self.world.spawn(self._run_camera(count, size, seconds, exits))
+        self.world.spawn(self._connect_and_publish(count, size, seconds, exits))
 
-    async def _run_camera(self, count: int, size: int, seconds: float, exits: bool) -> None:
+    async def _connect_and_publish(self, count: int, size: int, seconds: float, exits: bool) -> None:
         with suppress(covey.CoveyError):
             if not exits:
                 await self._publish(self.world.buses["n1"], count, size, seconds)

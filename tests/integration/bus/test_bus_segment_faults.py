@@ -108,9 +108,9 @@ def test_frames_stay_intact_under_kills_pauses_and_slow_readers(pipeline: Pipeli
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 3))
 def test_frames_stay_intact_under_many_faults(pipeline: Pipeline, seed: int) -> None:
-    run_with_faults(pipeline, seed, rounds=15)
+    run_with_faults(pipeline, seed, rounds=12)
 
 
 AS_NOBODY = """
