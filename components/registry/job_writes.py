@@ -52,7 +52,11 @@ def read_result(written: object) -> bool | CoveyError:
     """Return whether a transaction has added its job, or its error. A put can always be repeated."""
     if isinstance(written, RequestExpired):
         return NoQuorum("the registry's primary has changed, and the job may have been added", "repeat the put")
-    return written if isinstance(written, CoveyError) else models.convert(written, WriteResult, "a write").succeeded
+    if isinstance(written, CoveyError):
+        return written
+    if not isinstance(written, WriteResult):  # It comes from another node.
+        written = models.convert(written, WriteResult, "a write")
+    return written.succeeded
 
 
 async def fetch_format(engine: RequestRouter, request: Request) -> int:

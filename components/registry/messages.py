@@ -4,7 +4,7 @@ An index counts log entries, a revision counts transactions that changed somethi
 """
 
 from mmap import mmap
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 from covey.bus.machine import Message
@@ -225,6 +225,25 @@ class AddJob(Transact, frozen=True):
     """A transaction that creates a job's key, if that fits. A `follow_up` comes from a running job."""
 
     follow_up: bool = False
+
+
+class JobRefusal(msgspec.Struct, frozen=True):
+    """The error of one of `AddJobs`. The fields are the arguments of `from_wire`."""
+
+    code: str
+    message: str
+    hint: str
+    details: dict[str, Any]
+    may_have_run: bool
+
+
+class AddJobs(RegistryRequest[list[bool | JobRefusal]], frozen=True):
+    """Puts that a node passes to the primary in one call. Each has its own request id, and its own result."""
+
+    method = "add_jobs"
+    changes_state = True
+
+    jobs: list[AddJob]
 
 
 class Caller(msgspec.Struct, frozen=True):

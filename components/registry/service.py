@@ -62,6 +62,9 @@ from .runtime.remote_call import TIMEOUT_MARGIN_SECONDS
 MAX_RUNNING_REQUESTS = 2400
 """Even the read-only role's half exceeds the reads and writes that a node forwards, which leaves room for locks."""
 
+MAX_FORWARDED_BATCH_BYTES = 128 * 1024
+"""Larger jobs are forwarded one by one, so that a slow line can carry each within its timeout."""
+
 
 class Put(msgspec.Struct, forbid_unknown_fields=True):
     """Arguments of `put`."""
@@ -358,7 +361,7 @@ class RegistryService:
         if self._job_format < max(map(job_writes.choose_format, requests.arguments)):
             self._job_format = await job_writes.fetch_format(self._engine, first)
         results: list[bool | CoveyError | None] = [None] * len(requests.arguments)
-        transactions: dict[int, messages.Transact] = {}
+        transactions: dict[int, messages.AddJob] = {}
         for position, job in enumerate(requests.arguments):
             try:
                 if grant is not None:
@@ -371,15 +374,24 @@ class RegistryService:
             results[position] = job_writes.read_result(written)
         return results
 
-    async def _write_jobs(self, requests: Requests[NewJob], transactions: dict[int, messages.Transact]) -> list[Any]:
+    async def _write_jobs(self, requests: Requests[NewJob], transactions: dict[int, messages.AddJob]) -> list[Any]:
         if not transactions:
             return []
         calls = [requests.request(position) for position in transactions]
         batch = self._engine.write_batch(list(transactions.values()), calls.__getitem__)
         if batch is not None:
             return list(await batch)
+        if len(transactions) > 1 and count_body_bytes(requests.arguments) <= MAX_FORWARDED_BATCH_BYTES:
+            results = await self._engine.forward_jobs(list(transactions.values()), calls.__getitem__)
+            if results is not None:
+                return results
         pairs = zip(transactions.values(), calls, strict=True)
         return await _gather_results([partial(self._engine.execute, *pair) for pair in pairs])
+
+    @verb(Role.COMPONENT, routine="never")
+    async def add_jobs(self, *, jobs: list[messages.AddJob]) -> list[bool | messages.JobRefusal]:
+        """Add the jobs that another node's `add_job` has checked. Returns whether each id was free, or its error."""
+        return await self._engine.execute_forwarded_jobs(jobs)
 
     @verb(Role.COMPONENT, routine="checks")
     def job_usage(self, request: Request) -> Awaitable[JobUsage]:

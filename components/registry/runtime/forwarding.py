@@ -23,7 +23,13 @@ from covey.bus.rpc.timing.wakeups import Signal
 from covey.bus.text.node_names import NodeNames
 from covey.bus.values import models
 from covey.components.interfaces.hold import Hold
-from covey.components.interfaces.registry import RegistryStatus, RollbackResult, TransferResult, call_registry
+from covey.components.interfaces.registry import (
+    RegistryStatus,
+    RollbackResult,
+    TransferResult,
+    WriteResult,
+    call_registry,
+)
 from covey.components.policy.registry_health import failures_tolerated_now
 from covey.components.registry import messages
 from covey.components.registry.messages import SERVICE, AnyMessage, FindPrimary, Leading, RegistryRequest
@@ -38,6 +44,7 @@ from covey.errors import (
     NoQuorum,
     NoService,
     NotPrimary,
+    NoVerb,
     Overloaded,
     ReadOnly,
     Refused,
@@ -46,6 +53,7 @@ from covey.errors import (
     Timeout,
     Unreachable,
     declined,
+    from_wire,
 )
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -97,6 +105,17 @@ def _decline_if_unapplied(request: RegistryRequest[Any], result: Any) -> Any:
     """
     is_unapplied = type(result) is ReadOnly or (isinstance(result, NoQuorum) and not request.changes_state)
     return declined(result) if is_unapplied else result
+
+
+def _describe_job_result(result: WriteResult | CoveyError) -> bool | messages.JobRefusal:
+    if isinstance(result, CoveyError):
+        return messages.JobRefusal(result.code, result.message, result.hint, result.details, result.may_have_run)
+    return result.succeeded
+
+
+def _read_job_result(result: Any) -> WriteResult | CoveyError:
+    """Reverse `_describe_job_result`. No put needs its revision."""
+    return WriteResult(0, result) if isinstance(result, bool) else from_wire(**result)
 
 
 class RequestRouter:
@@ -178,9 +197,7 @@ class RequestRouter:
         engine, node = self.local_engine, self.discovery.node
         if (rpc.service == SERVICE and rpc.node != node) or isinstance(request, messages.AppendSystem):
             if engine is None:
-                primary = self.leading.primary
-                hint = f"the primary is node {self.names[primary]}" if primary else "no primary is known"
-                raise NotPrimary(f"node {self.names[node]} is not a registry server", hint, primary=primary)
+                raise self._not_a_server_error()
             if isinstance(request, messages.Status):
                 return engine.status(request, rpc)
             return engine.execute(request, rpc)
@@ -197,6 +214,11 @@ class RequestRouter:
         if engine is not None and self.leading.primary == node and not isinstance(request, messages.Watch):
             return self._execute_locally(engine, request, rpc)
         return self._call_primary(ForwardedCall(self._bus, self._cluster_id, request, rpc))
+
+    def _not_a_server_error(self) -> NotPrimary:
+        primary = self.leading.primary
+        hint = f"the primary is node {self.names[primary]}" if primary else "no primary is known"
+        return NotPrimary(f"node {self.names[self.discovery.node]} is not a registry server", hint, primary=primary)
 
     def handle_message(self, body: bytes, rpc: Request) -> bytes | None:
         """Handle a message from another node's registry. Only `FindPrimary` gets a response."""
@@ -266,15 +288,49 @@ class RequestRouter:
                 replace(transaction, id=transaction.id or generate_id(), since=since) for transaction in transactions
             ]
         future = self._loop.create_future()
-        on_result = partial(self._on_batch_result, future, transactions, rpc_at, self._loop.time())
+        node = self.discovery.node
+        on_result = partial(self._on_batch_result, future, transactions, rpc_at, node, self._loop.time())
         engine.submit(messages.TransactionBatch(transactions), current_cause.get(), on_result)
         return future
+
+    async def forward_jobs(self, jobs: list[messages.AddJob], rpc_at: Callable[[int], Request]) -> list[Any] | None:
+        """Make the first attempt of these puts in one call to the primary, and retry the failed ones separately.
+
+        Return None if no job was added, and each must be passed to `execute`.
+        """
+        primary, started_at = self.leading.primary, self._loop.time()
+        if primary in (0, self.discovery.node):
+            return None
+        jobs = [self._with_request_id(job) for job in jobs]
+        call = ForwardedCall(self._bus, self._cluster_id, messages.AddJobs(jobs), rpc_at(0))
+        results: list[Any] | CoveyError
+        try:
+            results = [_read_job_result(result) for result in await self._call_remote(call, primary)]
+        except NoVerb:  # The primary has 0.10.0.
+            return None
+        except CoveyError as error:
+            results = error
+        else:
+            if all(isinstance(result, RequestExpired) for result in results):  # This node's commit index is outdated.
+                return None
+        future: asyncio.Future[list[Any]] = self._loop.create_future()
+        self._on_batch_result(future, list(jobs), rpc_at, primary, started_at, results)
+        return await future
+
+    async def execute_forwarded_jobs(self, jobs: list[messages.AddJob]) -> list[bool | messages.JobRefusal]:
+        """Execute what another node's `forward_jobs` has sent. Raises CoveyError."""
+        if self.local_engine is None:
+            raise self._not_a_server_error()
+        future = self._loop.create_future()
+        self.local_engine.submit(messages.TransactionBatch(list(jobs)), current_cause.get(), partial(settle, future))
+        return [_describe_job_result(result) for result in await future]
 
     def _on_batch_result(
         self,
         future: asyncio.Future[Any],
         transactions: list[messages.Transact],
         rpc_at: Callable[[int], Request],
+        primary: int,
         started_at: float,
         results: list[Any] | CoveyError,
     ) -> None:
@@ -291,15 +347,15 @@ class RequestRouter:
             position: ForwardedCall(self._bus, self._cluster_id, transactions[position], rpc_at(position), started_at)
             for position in retry_positions
         }
-        task = self._background.start(self._retry_batch(future, calls, results), "retry writes")
+        task = self._background.start(self._retry_batch(future, calls, primary, results), "retry writes")
         future.add_done_callback(lambda _: task.cancel())
 
     async def _retry_batch(
-        self, future: asyncio.Future[Any], calls: dict[int, ForwardedCall], results: list[Any]
+        self, future: asyncio.Future[Any], calls: dict[int, ForwardedCall], primary: int, results: list[Any]
     ) -> None:
         """Retry the failed writes of a batch, then resolve `future`."""
         retried = await asyncio.gather(
-            *(self._retry_after_local_failure(call, results[position]) for position, call in calls.items())
+            *(self._retry_after_failure(call, primary, results[position]) for position, call in calls.items())
         )
         for position, result in zip(calls, retried, strict=True):
             results[position] = result
@@ -320,13 +376,13 @@ class RequestRouter:
 
     async def _retry_request(self, future: asyncio.Future[Any], call: ForwardedCall, error: CoveyError) -> None:
         """Retry a request that failed locally, then resolve `future`."""
-        settle(future, await self._retry_after_local_failure(call, error))
+        settle(future, await self._retry_after_failure(call, self.discovery.node, error))
 
-    async def _retry_after_local_failure(self, call: ForwardedCall, failure: CoveyError) -> Any:
-        """Retry a request that failed locally, and return its result or error."""
+    async def _retry_after_failure(self, call: ForwardedCall, primary: int, failure: CoveyError) -> Any:
+        """Retry a request whose first attempt has failed at `primary`, and return its result or error."""
         current_cause.set(call.rpc.cause)
         try:
-            result = await self._handle_failed_attempt(call, self.discovery.node, failure)
+            result = await self._handle_failed_attempt(call, primary, failure)
             return result or await self._call_primary(call)
         except Exception as error:
             return error

@@ -35,7 +35,7 @@ def _is_user_data(request: RegistryRequest[Any], rpc: Request) -> bool:
             return not _are_lock_keys(request.prefix)
         case messages.GrantLease():
             return request.single_use  # Such a lease is part of a put with a time to live.
-    return isinstance(request, messages.Get | messages.ListLeases | messages.ListSystem)
+    return isinstance(request, messages.AddJobs | messages.Get | messages.ListLeases | messages.ListSystem)
 
 
 def _are_lock_keys(keys: str | tuple[str, ...]) -> bool:
