@@ -29,9 +29,9 @@ from covey.components.interfaces.queue import (
 )
 
 from .bodies import Bodies
-from .done_jobs import DoneJobs
+from .done_jobs import DoneJobs, JobChanges
 from .follower import Follower
-from .jobs import NO_DATA, Cancelled, Holder, QueuedJob
+from .jobs import NO_DATA, Cancelled, Done, Holder, QueuedJob
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
 from .machine import Delivery, QueueMachine
@@ -85,6 +85,7 @@ class Dispatcher:
         self._has_requests = asyncio.Event()
         self._uncommitted: list[asyncio.Future[None]] = []
         self._committing: list[asyncio.Future[None]] = []  # Those who wait for the commit in progress.
+        self._committing_jobs: JobChanges = {}
         self._lanes = ByteSemaphore(LANE_BYTES)
         self._polls = Polls(machine)
         self._bodies = Bodies(storage)
@@ -208,12 +209,19 @@ class Dispatcher:
     async def read_statuses(self, name: str, ids: Sequence[str], seconds: float) -> list[JobStatus]:
         """Return the first of these jobs that finish or are gone within `seconds`. With 0, return them in any state."""
         keys = [(name, job_id) for job_id in ids]
+        earlier_changes = self._committing_jobs
         ended = await self._wait_for_jobs(name, keys, seconds)
         keys = (ended if seconds else keys)[:MAX_STATUSES]
         if not keys:  # This response reveals nothing, so it needs no commit.
             return []
-        recall = partial(self.done_jobs.recall_keys, keys)
-        jobs = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
+        jobs = list(map(self._committing_jobs.get, keys))
+        if self._committing_jobs is not earlier_changes and all(isinstance(job, Done) for job in jobs):
+            # The commit that stores these results began after this request, so it also confirms the fence for it.
+            self._committing.append(asyncio.get_running_loop().create_future())
+            await self._committing[-1]
+        else:
+            recall = partial(self.done_jobs.recall_keys, keys)
+            jobs = await self.execute(lambda machine: list(map(machine.table.jobs.get, keys)), prepare=recall)
         statuses = [build_status(job_id, job) for (_, job_id), job in zip(keys, jobs, strict=True)]
         # A job may have been retried, or added again, since it ended.
         return [status for status in statuses if not seconds or status.state in (None, *ENDED_STATES)]
@@ -379,6 +387,7 @@ class Dispatcher:
     async def _commit(self) -> None:
         changes = self._table.take_changes()
         self._committing = self._uncommitted
+        self._committing_jobs = changes.jobs
         self._uncommitted = []
         changed_queues = {queue for queue, _ in changes.jobs} | {name for _, name in changes.notes}
         self._machine.offers.begin_commit(changed_queues)
@@ -389,12 +398,15 @@ class Dispatcher:
             self.on_patterns(self._table.subscriptions.patterns)
         if self._committing or not changes.is_empty:
             await self._storage.commit(changes)
+        if changes.jobs:
+            self._follower.note_write()
         self.done_jobs.end_commit()
         self._machine.offers.end_commit(changed_queues, self._storage.written_revision)
         for committed in self._committing:
             if not committed.cancelled():
                 committed.set_result(None)
         self._committing = []
+        self._committing_jobs = {}
 
     async def _keep_up(self) -> None:
         """List the queues. Then follow the registry's count of bytes, and delete expired jobs."""
@@ -421,6 +433,7 @@ class Dispatcher:
 
     def _end(self) -> None:
         self._has_ended = True
+        self._committing_jobs = {}
         self.on_patterns(())
         for committed in self._committing + self._uncommitted:
             if not committed.done():

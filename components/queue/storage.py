@@ -112,7 +112,8 @@ async def require_upgraded_nodes(bus: covey.Connection, subject: str) -> None:
 class Storage:
     """One dispatcher's access to the keys. After an error of a write, it must not be used again."""
 
-    def __init__(self, bus: covey.Connection, max_operations: int) -> None:
+    def __init__(self, bus: covey.Connection, max_operations: int, *, shares_revisions: bool = False) -> None:
+        """With `shares_revisions`, the registry may give the transactions of several writers one revision."""
         self.takeover_revision = 0
         self.confirmed_at = -math.inf
         """The time of the event loop until which this is known to have been the only writer."""
@@ -123,12 +124,16 @@ class Storage:
         self._stored_format = BASE_FORMAT
         self._max_operations = max_operations
         self._revisions: dict[str, int] = {}  # Those of the fence and the hold. A missing key has 0.
+        self._shares_revisions = shares_revisions
+        self._own_revisions = range(0)  # The latest revisions in a row that this dispatcher has written.
 
     @classmethod
     async def open(cls, bus: covey.Connection) -> Storage:
         """Return a storage whose transactions suit the registry's engine."""
         status = await call_registry(bus).status()
-        return cls(bus, NUMBERS_PER_REVISION if status.engine == "embedded" else MAX_ETCD_OPERATIONS)
+        if status.engine == "embedded":
+            return cls(bus, NUMBERS_PER_REVISION)
+        return cls(bus, MAX_ETCD_OPERATIONS, shares_revisions=True)
 
     @property
     def is_held(self) -> bool:
@@ -139,6 +144,10 @@ class Storage:
     def written_revision(self) -> int:
         """The revision of this dispatcher's last write."""
         return self._revisions[FENCE_KEY]
+
+    def skip_own_revisions(self, revision: int) -> int:
+        """Return the last revision up to which only this dispatcher is known to have written since `revision`."""
+        return self._own_revisions[-1] if revision + 1 in self._own_revisions else revision
 
     async def take_over(self) -> None:
         """Become the only writer."""
@@ -293,6 +302,10 @@ class Storage:
         if not written.succeeded:
             raise _superseded()
         self._revisions[FENCE_KEY] = written.revision
+        if not self._shares_revisions:
+            is_next = written.revision == self._own_revisions.stop
+            first = self._own_revisions.start if is_next else written.revision
+            self._own_revisions = range(first, written.revision + 1)
         self._stored_format = new_format
 
 
