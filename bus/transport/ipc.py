@@ -153,14 +153,6 @@ class IpcConnection:
             if self.sent_bytes - self._synced_bytes >= SYNC_BYTES and self.channel:
                 self.request_confirmation()
 
-    def _count_shared(self, size: int) -> None:
-        self._unconfirmed_shared_bytes += size
-        self._unsynced_shared_bytes += size
-        if self._unsynced_shared_bytes >= SYNC_SHARED_BYTES:
-            self._synced_shared.append((self.sent_bytes, self._unsynced_shared_bytes))
-            self._unsynced_shared_bytes = 0
-            self.request_confirmation()
-
     def request_confirmation(self) -> None:
         """Ask the broker to confirm the messages so far, if it is connected."""
         if self._dealer and self._dealer.ready:
@@ -218,10 +210,17 @@ class IpcConnection:
         self._inbox: dict[int, tuple[bytes, Any]] = {}  # By position in the broker's sequence.
         self._unnumbered = self._handled = 0
         self.sent_bytes = self._synced_bytes = self._confirmed_bytes = 0
-        self._unconfirmed_shared_bytes: int = 0
-        self._unsynced_shared_bytes: int = 0
+        self._unconfirmed_shared_bytes = self._unsynced_shared_bytes = 0
         self._synced_shared: deque[tuple[int, int]] = deque()  # A value of `sent_bytes`, and what it will confirm.
         self._progressed.set()
+
+    def _count_shared(self, size: int) -> None:
+        self._unconfirmed_shared_bytes += size
+        self._unsynced_shared_bytes += size
+        if self._unsynced_shared_bytes >= SYNC_SHARED_BYTES:
+            self._synced_shared.append((self.sent_bytes, self._unsynced_shared_bytes))
+            self._unsynced_shared_bytes = 0
+            self.request_confirmation()
 
     def _connect(self) -> None:
         if self._closing:
