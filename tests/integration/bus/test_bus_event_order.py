@@ -10,7 +10,6 @@ from covey.bus.rpc.events import subscription
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
 from covey.bus.transport import ipc
-from covey.errors import Overloaded
 from support.bus.local_broker import local
 from support.waiting import wait_until
 
@@ -108,14 +107,11 @@ async def test_a_broken_sub_connection_is_repaired(local):
         await wait_until(lambda: set(local.broker.local.sockets._feeds) - {feed})
 
 
-async def test_a_publisher_that_outruns_the_broker_gets_overloaded_and_closing_delivers_the_rest(local):
-    sent = 0
+async def test_a_publisher_that_outruns_the_broker_waits_and_closing_delivers_the_rest(local):
+    sent = ipc.MAX_UNCONFIRMED_BYTES // 1_000_000 + 5
     async with connect(local.folder) as source:
-        with pytest.raises(Overloaded):
-            for _ in range(100):  # This never yields, so the broker on this loop reads nothing.
-                await source.publish("app.x", bytes(1_000_000))
-                sent += 1
-    assert sent * 1_000_000 > ipc.MAX_UNCONFIRMED_BYTES
+        for _ in range(sent):  # The broker is on this loop, so it reads only while `publish` waits.
+            await source.publish("app.x", bytes(1_000_000))
     assert [event["sequence"] for event in await local.bus.call("bus", "retained", topic="app.x")] == [sent]
 
 

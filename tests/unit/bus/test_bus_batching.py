@@ -9,6 +9,7 @@ from covey.bus import codec
 from covey.bus.messages import Envelope, Kind
 from covey.bus.rpc.calls.batching import IDLE_AFTER_SINGLES, MAX_ENVELOPE_TEXT_BYTES, Outbox
 from covey.bus.rpc.client import Client
+from covey.bus.rpc.events.room import EventRoom
 
 
 class FakeConnection:
@@ -17,6 +18,7 @@ class FakeConnection:
     def __init__(self) -> None:
         self.sent: list[tuple[Envelope, list[Any]]] = []
         self.full = False
+        self.has_room_for_events = True
         self.draining = False
 
     def put(self, envelope_frame: bytes, body: bytes) -> None:
@@ -213,6 +215,7 @@ async def test_the_fast_path_of_publish_keeps_order_trace_ids_and_limits(
 ) -> None:
     client = Client("")
     client._outbox = outbox
+    client._event_room = EventRoom(outbox)
     for number in range(1, 251):
         await client.publish("app.x", number)
     await client.publish("app.y", "other")
