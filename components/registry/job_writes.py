@@ -1,7 +1,6 @@
 """Turns the puts of jobs into transactions. Each creates one key, unless the job's id is taken."""
 
 import time
-from contextlib import suppress
 
 import msgspec
 from covey.bus.routine import JOB_TRACE_PREFIX
@@ -14,14 +13,12 @@ from covey.components.queue.job_keys import (
     BASE_FORMAT,
     DONE_PREFIX,
     FENCE_KEY,
-    JOBS_PREFIX,
     NEWEST_FORMAT,
     format_key,
     read_format,
 )
 from covey.components.queue.stored_job import StoredJob
-from covey.components.records.registry_keys import pack_value, unpack_value
-from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired, TooLarge
+from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 
 from . import messages
 from .runtime.forwarding import RequestRouter
@@ -71,17 +68,3 @@ async def fetch_format(engine: RequestRouter, request: Request) -> int:
 def choose_format(job: NewJob) -> int:
     """Return the oldest format in which a job can be put."""
     return NEWEST_FORMAT if job.key else BASE_FORMAT
-
-
-def keep_order(key: str, packed: bytes, revision: int) -> bytes:
-    """Return a registry value that is to be written again under another revision.
-
-    The jobs of one key run in the order of the revisions of their puts, so such a job gets that into its value.
-    """
-    if not key.startswith(JOBS_PREFIX):
-        return packed
-    value = unpack_value(packed)
-    if isinstance(value, dict) and "key" in value and "state" not in value:
-        with suppress(TooLarge):  # A value within bytes of the limit must not stop the restore.
-            return pack_value(key, {"revision": revision} | value)
-    return packed

@@ -10,10 +10,10 @@ from typing import Any
 
 from covey.components.interfaces.hold import Hold
 from covey.components.interfaces.registry import RollbackResult
+from covey.components.queue.stored_job import keep_order
 from covey.components.records.failover import SERVICES
 from covey.components.registry.admin import generation
 from covey.components.registry.admin.safeguards import plan_safeguards
-from covey.components.registry.job_writes import keep_order
 from covey.components.registry.state.store import Store
 from covey.errors import AlreadyDefined, Busy
 

@@ -10,8 +10,8 @@ from covey.components.queue.findings import check_queues
 from covey.components.queue.job_keys import format_key
 from covey.components.queue.machine import QueueMachine
 from covey.components.queue.records import Publication, decode_job, decode_state, encode_state
+from covey.components.queue.stored_job import keep_order
 from covey.components.records.registry_keys import unpack_value
-from covey.components.registry.job_writes import keep_order
 from support.queues.simulated import SimulatedRegistry, run_virtually
 from support.queues.table_jobs import put
 
