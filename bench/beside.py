@@ -1,7 +1,8 @@
 """Compare calls, events, puts, reads and jobs with those of another installation of covey, such as the last release.
 
 Each installation runs its own nodes and clients. Both clusters stay up and take turns in short rounds, so that a
-change in the host's speed affects them alike. A ratio is this installation's figure divided by the other's.
+change in the host's speed affects them alike. The same code can differ by a tenth from one start to the next, so both
+are started again, in the opposite order. A ratio is this installation's figure divided by the other's.
 """
 
 import argparse
@@ -10,6 +11,7 @@ import os
 import statistics
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -43,6 +45,8 @@ UNITS = {"p50": "µs", "rate": "/s"}
 LINE_FORMAT = "{:<24}{:>13}{:>13}{:>21}{:>11}"
 
 Result = dict[str, float]
+Rounds = dict[str, list[Result]]
+"""The results of one row, by installation."""
 Measurements = dict[str, Callable[..., Result]]
 """For each row, a function that measures it for `seconds`."""
 
@@ -146,14 +150,31 @@ class Installation:
         return result
 
 
-def compare(installations: dict[str, Installation], row: str, options: argparse.Namespace) -> list[str]:
-    """Measure a row, and return its cells."""
+def measure_part(part: str, options: argparse.Namespace) -> dict[str, Rounds]:
+    """Return the rounds of each selected row."""
+    pythons = {"this": sys.executable, "other": options.python}
+    results: dict[str, Rounds] = defaultdict(lambda: {name: [] for name in pythons})
+    names = list(pythons)
+    for _ in range(options.starts):
+        with ExitStack() as stack:
+            installations = {name: Installation(stack, part, pythons[name]) for name in names}
+            for row in installations["this"].measurements:
+                if row in options.rows:
+                    take_turns(installations, row, results[row], options)
+        names.reverse()
+    return results
+
+
+def take_turns(installations: dict[str, Installation], row: str, results: Rounds, options: argparse.Namespace) -> None:
+    """Measure a row, and add its rounds to `results`."""
     names = list(installations)
-    results: dict[str, list[Result]] = {name: [] for name in names}
     for _ in range(options.rounds):
         for name in names:
             results[name].append(installations[name].measure(row, options.seconds))
         names.reverse()
+
+
+def format_cells(row: str, results: Rounds) -> list[str]:
     figure = MAIN_FIGURE[row]
     medians = [statistics.median(result[figure] for result in rounds) for rounds in results.values()]
     return [
@@ -170,19 +191,14 @@ def main() -> None:
     parser.add_argument(
         "--rows", type=name_list_parser(list(MAIN_FIGURE)), default=MAIN_FIGURE, help=",".join(MAIN_FIGURE)
     )
-    parser.add_argument("--rounds", type=int, default=9, help="rounds per row (default 9)")
+    parser.add_argument("--starts", type=int, default=2, help="how often the clusters are started (default 2)")
+    parser.add_argument("--rounds", type=int, default=4, help="rounds per row after each start (default 4)")
     parser.add_argument("--seconds", type=float, default=0.4, help="duration of each measurement (default 0.4)")
     options = parser.parse_args()
     print(LINE_FORMAT.format("median", "this", "other", "ratio (min-max)", "CPU ratio"))
     for part in options.only:
-        with ExitStack() as stack:
-            installations = {
-                "this": Installation(stack, part, sys.executable),
-                "other": Installation(stack, part, options.python),
-            }
-            for row in installations["this"].measurements:
-                if row in options.rows:
-                    print(LINE_FORMAT.format(f"{part}: {row}", *compare(installations, row, options)), flush=True)
+        for row, results in measure_part(part, options).items():
+            print(LINE_FORMAT.format(f"{part}: {row}", *format_cells(row, results)), flush=True)
 
 
 if __name__ == "__main__":
