@@ -37,7 +37,7 @@ class NewestEvents(Area):
 
     async def set_up(self) -> None:
         for node in ("n1", "n2"):
-            viewer = Viewer(node, self.world.buses[node].subscribe("frame.*", node="n1", latest=True))
+            viewer = Viewer(node, self.world.buses[node].subscribe("live.*", node="n1", latest=True))
             await self.world.stack.enter_async_context(viewer.subscription)
             self._viewers.append(viewer)
             self.world.spawn(self._view(viewer))
@@ -59,7 +59,7 @@ class NewestEvents(Area):
             self._first_published_at = self.world.now()
         with suppress(covey.CoveyError):
             for index in range(count):
-                topic, number = f"frame.camera{index % cameras}", next(self._numbers)
+                topic, number = f"live.camera{index % cameras}", next(self._numbers)
                 await self.world.buses["n1"].publish(topic, [number, bytes(size)])
                 self._newest[topic] = number
                 await asyncio.sleep(0.01)
