@@ -40,6 +40,7 @@ MAIN_FIGURE = {
     "stale": "rate",
     "added": "rate",
     "completed": "rate",
+    "result": "p50",
 }
 UNITS = {"p50": "µs", "rate": "/s"}
 LINE_FORMAT = "{:<24}{:>13}{:>13}{:>21}{:>11}"
@@ -121,6 +122,16 @@ def start_queue(stack: ExitStack, python: str) -> Measurements:
     return {row: partial(client.request, do=row) for row in ("added", "completed")}
 
 
+def start_job(stack: ExitStack, python: str) -> Measurements:
+    """A blocking caller puts one job on one node, and waits for its result."""
+    (node,) = start_cluster(stack, 1, python=python)
+    options = {"state": str(node.state), "python": python}
+    start_worker(stack, "workers.operations", "provider", options)
+    caller = start_worker(stack, "workers.operations", "blocking_caller", options)
+    caller.request(do="job", seconds=0.1)  # The first put starts the queue's component.
+    return {"result": partial(caller.request, do="job")}
+
+
 PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "bus": start_bus,
     "async": partial(start_bus, async_handler=True),
@@ -129,6 +140,7 @@ PARTS: dict[str, Callable[[ExitStack, str], Measurements]] = {
     "links": partial(start_bus, nodes=2),
     "registry": start_registry,
     "queue": start_queue,
+    "job": start_job,
 }
 if os.getuid() == 0:
     PARTS["application"] = start_application
