@@ -54,7 +54,7 @@ async def site(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[S
         await server.bus.call("registry", "put", key=FENCE_KEY, value=FENCE_VALUES[BASE_FORMAT])
         async with covey.connect(client.directory) as bus:
             site = Site(server, bus)
-            monkeypatch.setattr(Client, "call", lambda *arguments, **keywords: site.intercept(*arguments, **keywords))
+            monkeypatch.setattr(Client, "call", partial(site.intercept))  # A partial binds like a function.
             yield site
 
 
