@@ -90,8 +90,12 @@ class App:
         With `queue`, the copies share the durable events, as jobs of that queue. `options` are those of `Queue.work`.
         """
         _require_name(topic, '@app.event("TOPIC")')
+        if "node" in options:
+            hint = "it gets the events of all nodes; without `queue`, `event.node` tells them apart"
+            raise covey.UsageError("an event's handler has no option `node`", hint)
         if options and queue is None:
-            raise covey.UsageError(f"the option `{min(options)}` of an event's handler needs `queue`")
+            hint = "it takes `latest` and `retained`, or else `queue` with the options of `Queue.work`"
+            raise covey.UsageError(f"a handler of plain events has no option `{min(options)}`", hint)
         if queue is not None and (latest or retained):
             raise covey.UsageError("`latest` and `retained` are for plain events", "a queue gets every durable event")
 

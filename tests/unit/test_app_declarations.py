@@ -120,6 +120,20 @@ def test_a_queue_has_no_options_of_plain_events(option: str) -> None:
         covey.App("a").event("t", queue="q", **{option: True})
 
 
+@pytest.mark.parametrize("options", [{"retained": True}, {"queue": "q"}])
+def test_an_event_handler_needs_no_node(options: dict[str, Any]) -> None:
+    with pytest.raises(covey.UsageError, match="no option `node`") as raised:
+        covey.App("a").event("t", node="all", **options)
+    assert "gets the events of all nodes" in raised.value.hint
+
+
+@pytest.mark.parametrize("option", ["lastest", "concurrency"])
+def test_another_option_without_a_queue_is_refused_with_the_valid_ones(option: str) -> None:
+    with pytest.raises(covey.UsageError, match=f"no option `{option}`") as raised:
+        covey.App("a").event("t", **{option: 1})
+    assert "`latest`" in raised.value.hint and "`queue`" in raised.value.hint
+
+
 def test_a_method_takes_no_name() -> None:
     with pytest.raises(covey.UsageError, match="expected a function"):
         covey.App("a").method("name")
