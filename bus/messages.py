@@ -377,7 +377,11 @@ class Pull(msgspec.Struct, frozen=True):
     """A reader's request for one held event of `topic` (or `prefix.*`), as published on `node` (None: on any node).
 
     The broker sends the event, if there is one, and then echoes the request. If there is none and the reader `waits`,
-    it sends the next one. `reader` and `number` are the client's choice. A reader's pull replaces its previous one.
+    it sends the next one. `reader` is the client's choice, and `number` grows with each pull of the client. A reader's
+    pull replaces its previous one.
+
+    `turn` is a topic whose event has waited in the reader since the echo with the number `since`. The broker replaces
+    it by a held topic that has waited longer, if there is one, and sends only an event of that topic.
     """
 
     reader: _Counter
@@ -385,6 +389,8 @@ class Pull(msgspec.Struct, frozen=True):
     topic: Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)]
     node: _Counter | None = None
     waits: bool = True
+    turn: Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)] = ""
+    since: _Counter = 0
 
 
 class Resolve(msgspec.Struct, frozen=True):

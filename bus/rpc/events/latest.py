@@ -2,12 +2,15 @@
 
 The broker holds those events (`bus/server/events/held.py`), and each read *pulls* one. Other events arrive unasked:
 retained ones, those for other subscriptions of the client, and the answer to a read that was given up. They replace
-each other here, and are read first, each after a pull for a newer event of its topic.
+each other here. So topics wait in two lines, and a pull names the first of this one. The broker decides whose turn it
+is, and sends that topic's newer event. Both sides date a wait by the number of the last pull before it began.
 
 The broker echoes a pull after its event. Whatever has waited in the socket arrives before that echo, and is skipped.
 """
 
 import itertools
+from collections import OrderedDict
+from typing import NamedTuple
 
 import msgspec
 from covey.bus.messages import MAX_LATEST_BYTES, MAX_LATEST_TOPICS, Envelope, Pull, Subscribe
@@ -19,7 +22,18 @@ from .subscription import Event, QueuedMessage, Receiver, Subscriptions
 ECHO_TIMEOUT_SECONDS = 1.0
 """How long an event that has arrived waits for a broker that does not say whether there is a newer one."""
 
+POLL_ECHO_SECONDS = 0.2
+"""How long a read that has reached its timeout still waits for the broker's answer."""
+
 _reader_numbers = itertools.count(1)
+_pull_numbers = itertools.count(1)
+
+
+class _Waiting(NamedTuple):
+    """A topic's newest message, and the number of the last echo before the topic began to wait."""
+
+    message: QueuedMessage
+    since: int
 
 
 class LatestReceiver(Receiver):
@@ -30,8 +44,9 @@ class LatestReceiver(Receiver):
     def __init__(self, owner: Subscriptions, spec: Subscribe) -> None:
         super().__init__(owner, spec)
         self._reader = next(_reader_numbers)
-        self._newest: dict[str, QueuedMessage] = {}  # By topic, longest waiting first.
-        self._pulls = self._echoes = 0
+        self._newest: OrderedDict[str, _Waiting] = OrderedDict()  # By topic, in the order of their turns.
+        self._unanswered: int | None = None  # The number of this reader's last pull, until its echo arrives.
+        self._last_echo_number = 0  # For any reader of the connection.
         self._echoed = Signal()
 
     @property
@@ -51,13 +66,13 @@ class LatestReceiver(Receiver):
 
     async def read_next_message(self) -> Event:
         """Return the newest event of the topic that has waited longest."""
-        if not self._confirmed.done() and not self._closed:
-            await self.ready()
+        if self._is_starting:
+            await self._wait_for_start()
         while True:
             self._readable.clear()
             if not self._closed:
                 self._pull()
-                await self._wait_for_echo()
+                await self._wait_for_echo(ECHO_TIMEOUT_SECONDS)
             if event := await self.read_arrived():
                 return event
             if self._error:
@@ -72,7 +87,7 @@ class LatestReceiver(Receiver):
         """Return the next event that has arrived, without asking for a newer one."""
         while self._unchecked or self._newest:
             if not self._unchecked:
-                self._enqueue(self._newest.pop(next(iter(self._newest))))
+                self._enqueue(self._pop_next())
                 self._decode_next_message()
                 for event in self._events:
                     return event
@@ -82,36 +97,41 @@ class LatestReceiver(Receiver):
         return None
 
     async def read_after_timeout(self) -> Event | None:
-        """Return an event that has arrived, and pull the next. So a reader can poll faster than the broker answers."""
-        event = await self.read_arrived()
-        if event and not self._closed:
-            self._pull_topic(self.spec.topic, waits=True)
-        return event
+        """Finish the read's pull, so that even a timeout of 0 yields the newest event."""
+        if self._is_starting:
+            return None
+        await self._wait_for_echo(POLL_ECHO_SECONDS)
+        return await self.read_arrived()
+
+    def _pop_next(self) -> QueuedMessage:
+        _, waiting = self._newest.popitem(last=False)
+        return waiting.message
 
     def _pull(self) -> None:
+        if not self._owner.can_pull:
+            return
+        self._unanswered = next(_pull_numbers)
+        node = self.spec.node if self.peers is None else None
+        pull = Pull(self._reader, self._unanswered, self.spec.topic, node)
         if self._newest:
-            self._pull_topic(next(iter(self._newest)), waits=False)
-        else:
-            self._pull_topic(self.spec.topic, waits=True)
+            topic = next(iter(self._newest))
+            pull = msgspec.structs.replace(pull, waits=False, turn=topic, since=self._newest[topic].since)
+        self._owner.send_pull(pull)
 
-    def _pull_topic(self, topic: str, *, waits: bool) -> None:
-        if self._owner.can_pull:
-            self._pulls += 1
-            node = self.spec.node if self.peers is None else None
-            self._owner.send_pull(Pull(self._reader, self._pulls, topic, node, waits))
-
-    async def _wait_for_echo(self) -> None:
-        number = self._pulls
-        await self._echoed.until(lambda: self._echoes >= number or self._closed, ECHO_TIMEOUT_SECONDS)
+    async def _wait_for_echo(self, seconds: float) -> None:
+        await self._echoed.until(lambda: self._unanswered is None or self._closed, seconds)
 
     def _handle_echo(self, pull: Pull) -> None:
-        if pull.reader == self._reader:
-            self._echoes = max(self._echoes, pull.number)
+        self._last_echo_number = pull.number
+        if pull.number == self._unanswered:
+            self._unanswered = None
+            if pull.turn in self._newest:
+                self._newest.move_to_end(pull.turn, last=False)
             self._echoed.notify()
 
     def _note_reconnection(self) -> None:
         """Make a waiting reader pull again, because the new broker knows nothing of it."""
-        self._echoes = self._pulls
+        self._unanswered = None
         self._echoed.notify()
         self._readable.set()
 
@@ -124,12 +144,14 @@ class LatestReceiver(Receiver):
         self._order.record(envelope)
         message.missed = 0
         message.is_retained = message.is_retained and envelope.welcome
+        since = self._last_echo_number
         if skipped := self._newest.get(envelope.topic):
-            self._queued_bytes -= skipped.size
-        self._newest[envelope.topic] = message
+            self._queued_bytes -= skipped.message.size
+            since = skipped.since
+        self._newest[envelope.topic] = _Waiting(message, since)
         self._queued_bytes += message.size
         while len(self._newest) > MAX_LATEST_TOPICS or self._queued_bytes > MAX_LATEST_BYTES:
-            self._queued_bytes -= self._newest.pop(next(iter(self._newest))).size
+            self._queued_bytes -= self._pop_next().size
             self._discarded += 1
             self._owner.count_losses(dropped=1)
 

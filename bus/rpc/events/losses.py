@@ -89,6 +89,14 @@ class NodeLosses:
         if self._start and tally.epoch == self.epoch:
             self._lost_by_tally = max(self._lost_by_tally, tally.published - self._start.published - self._received)
 
+    def gap_before_first(self, envelope: Envelope) -> int:
+        """Return the number of events that were lost before the first message of a source and topic."""
+        if self._start is None or envelope.run <= self.began_at:
+            return envelope.lost
+        # The whole run was due to this subscription. A broker forgets its own count when it evicts the retained event.
+        first_sequence = envelope.sequence + envelope.count - 1 if envelope.welcome else envelope.sequence
+        return max(envelope.lost, first_sequence - 1)
+
     def record_arrival(self, envelope: Envelope, gap: int, previous_epoch: int | None) -> None:
         """Count a message that is no repeat, and the gap before it.
 

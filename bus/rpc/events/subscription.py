@@ -91,9 +91,10 @@ _list_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=unpack_extension)
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """An event. `missed` counts the events that were lost just before it: of its source, or of others that are gone.
+    """An event. `missed` counts the events of its publisher and topic that were lost just before it.
 
-    `Subscription.missed` also counts the losses that no event follows.
+    It also counts those of publishers that have disconnected, if none of their events is left to report them.
+    `Subscription.missed` is the total, with the losses that no event follows.
 
     `welcome` marks a retained event, published before the subscription began. `headers` are the publisher's claim,
     which nothing has verified. `at` is `published_at` in Unix microseconds. `encoded_body` is empty unless the body
@@ -360,11 +361,8 @@ class Receiver:
 
     async def read_next_message(self) -> Event:
         """Return the next event, once those of the current message have been read."""
-        if not self._confirmed.done() and not self._closed:
-            await self.ready()
-        if self._awaits_retained:
-            await wait_for_event(self._order.is_complete, until=self.started_at + PEERS_CONFIRM_SECONDS)
-            self._sort_retained()
+        if self._is_starting:
+            await self._wait_for_start()
         while True:
             while self._unchecked or self._queue or self._overflow:
                 if self._unchecked:
@@ -381,8 +379,22 @@ class Receiver:
             self._readable.clear()
             await self._readable.wait()
 
+    @property
+    def _is_starting(self) -> bool:
+        return self._awaits_retained or not self._confirmed.done()
+
+    async def _wait_for_start(self) -> None:
+        """Wait for the confirmation, and for the retained events of all covered nodes."""
+        if not self._confirmed.done() and not self._closed:
+            await self.ready()
+        if self._awaits_retained:
+            deadline = self.started_at + PEERS_CONFIRM_SECONDS
+            if asyncio.get_running_loop().time() < deadline:  # Even an expired wait would outlast a timeout of 0.
+                await wait_for_event(self._order.is_complete, until=deadline)
+            self._sort_retained()
+
     async def read_after_timeout(self) -> Event | None:
-        """Return an event that a read has passed over, to wait for a newer one. Only a `latest` read does so."""
+        """Return an event that was published before a read reached its timeout. Only a `latest` read leaves one."""
         return None
 
     def _handle_echo(self, pull: Pull) -> None:
@@ -469,7 +481,7 @@ class Receiver:
         # A retained event that is newer than the subscription is merely late, like any other that follows an outage.
         is_retained = envelope.welcome and position is None and envelope.at <= losses.began_at
         if position is None:
-            missed = 0 if is_retained else envelope.lost
+            missed = 0 if is_retained else losses.gap_before_first(envelope)
         elif (gap := position.gap_before(envelope)) is not None:
             missed = gap
         else:

@@ -231,7 +231,7 @@ class Fanout:
         frame = _encode_event_envelope(envelope)
         size = len(frame) + len(body)
         # The source has published to a previous broker, so subscribers may have missed those events.
-        predates_broker = envelope.sequence > 1 and not node and key not in retained.events
+        predates_broker = envelope.sequence > 1 and not node and retained.is_new_source(key, envelope.run)
         event = retained.retain(key, envelope, body, size)
         self.tallies.count(node, envelope)
         outputs: list[Output] = []
@@ -271,10 +271,13 @@ class Fanout:
             self.counters["events_delivered"] += envelope.count * len(outputs)
         return outputs
 
-    def pull(self, client: LocalClient, pull: Pull) -> list[Output]:
-        """Return the held event that a reader asks for, if there is one."""
+    def pull(self, client: LocalClient, pull: Pull) -> tuple[list[Output], str]:
+        """Return the held event that a reader asks for, if there is one, and the `turn` for the echo."""
         held = self.held.get(client)
-        return self._count_pulled(held.pull(pull)) if held else []
+        if held is None:
+            return [], pull.turn
+        pull = held.assign_turn(pull)
+        return self._count_pulled(held.pull(pull)), pull.turn
 
     def _count_pulled(self, outputs: list[Output]) -> list[Output]:
         self.counters["events_delivered"] += len(outputs)

@@ -40,6 +40,8 @@ class HeldEvents:
         self._client = client
         # By topic, longest waiting first, so that a busy topic cannot starve another. Then by node, oldest first.
         self._events: dict[str, dict[int, _Held]] = {}
+        self._last_pull_number = 0
+        self._held_since: dict[str, int] = {}  # For each topic, the number of the last pull before it began to wait.
         self._bytes = 0
         self._waiting: dict[int, Pull] = {}  # By reader.
 
@@ -53,13 +55,21 @@ class HeldEvents:
         if has_room and self._is_only_latest(node, topic):
             by_node[node] = _Held(envelope, body, size)
             self._bytes += size
+            self._held_since.setdefault(topic, self._last_pull_number)
             return True
-        if not by_node:
-            del self._events[topic]
+        self._forget_if_empty(topic)
         return False
+
+    def assign_turn(self, pull: Pull) -> Pull:
+        """Return a pull whose `turn` is the topic that has waited longest, here or in the reader."""
+        topic = self._longest_waiting(pull) if pull.turn else None
+        if topic is not None and self._held_since[topic] < pull.since:
+            return msgspec.structs.replace(pull, turn=topic)
+        return pull
 
     def pull(self, pull: Pull) -> list[Output]:
         """Return the event that a reader asks for. If there is none, the reader may wait for `serve_waiting`."""
+        self._last_pull_number = pull.number
         self._waiting.pop(pull.reader, None)
         outputs = self._release_next(pull)
         if pull.waits and not outputs:
@@ -85,10 +95,13 @@ class HeldEvents:
                 self._remove(node, topic)
 
     def _release_next(self, pull: Pull) -> list[Output]:
-        """Return the event of the matching topic that has waited longest, if the client's window has room."""
-        topics = self._events if pull.topic.endswith("*") else [pull.topic]
-        topic = next((topic for topic in topics if self._matching_nodes(pull, topic)), None)
+        """Return the event of the topic whose turn it is, if the client's window has room."""
+        topic = pull.turn or self._longest_waiting(pull)
         return [] if topic is None else self._release(pull, topic)
+
+    def _longest_waiting(self, pull: Pull) -> str | None:
+        topics = self._events if pull.topic.endswith("*") else [pull.topic]
+        return next((topic for topic in topics if self._matching_nodes(pull, topic)), None)
 
     def _matching_nodes(self, pull: Pull, topic: str) -> list[int]:
         if not topic_matches(pull.topic, topic):
@@ -113,8 +126,12 @@ class HeldEvents:
 
     def _remove(self, node: int, topic: str) -> None:
         self._bytes -= self._events[topic].pop(node).size
+        self._forget_if_empty(topic)
+
+    def _forget_if_empty(self, topic: str) -> None:
         if not self._events[topic]:
             del self._events[topic]
+            self._held_since.pop(topic, None)
 
     def _is_only_latest(self, node: int, topic: str) -> bool:
         matching = {(node, pattern) for pattern in matching_patterns(topic)}

@@ -14,9 +14,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 from covey.bus import codec
-from covey.bus.messages import MAX_RETAINED_BYTES, MAX_RETAINED_EVENTS, Envelope, Role, Subscribe, topic_matches
+from covey.bus.messages import (
+    MAX_RETAINED_BYTES,
+    MAX_RETAINED_EVENTS,
+    Envelope,
+    Role,
+    Subscribe,
+    size_class,
+    topic_matches,
+)
 
-from .retained_shares import Candidate, Key, select_within
+from .retained_shares import PROGRAM_ALLOWANCE, Candidate, Key, select_within
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +110,10 @@ class RetainedEvents:
         while self.bytes > MAX_RETAINED_BYTES or len(self.events) > MAX_RETAINED_EVENTS:
             self._make_room()
         return event
+
+    def is_new_source(self, key: Key, run: int) -> bool:
+        """Whether a source's run has no earlier event on a topic here, not even one that may have been evicted."""
+        return key not in self.events and run / 1e6 >= self._forgotten_until
 
     def count_earlier_runs(self, key: Key, run: int) -> int:
         """Return the known number of events in a source's other runs."""
@@ -258,13 +270,17 @@ class RetainedEvents:
             self.unsaved.add(key)
 
     def _make_room(self) -> None:
-        """Evict a superseded event, or else large events and the oldest of the publishers that take the most room.
+        """Evict a superseded event, a large one of a disconnected source, or else those that `select_within` omits.
 
         An event is superseded if its source has disconnected, and many other such sources have left newer events on its
         topic. Choosing among the other events compares them all, so enough are evicted to get well below the limits.
         """
         if self._superseded:
             self._evict(next(iter(self._superseded)))
+            return
+        if self.bytes > MAX_RETAINED_BYTES and (abandoned := self._largest_abandoned()):
+            self._evict(abandoned)
+            self._warn_of_eviction(abandoned)
             return
         newest_first = reversed(self.events)
         # In a tie, `select_within` keeps the event that comes first, so this order favours connected sources.
@@ -276,6 +292,11 @@ class RetainedEvents:
         for key in evicted:
             self._evict(key)
         self._warn_of_eviction(evicted[0])
+
+    def _largest_abandoned(self) -> Key | None:
+        """Return the largest event of a disconnected source, the earliest among similar ones, if it is large."""
+        large = [key for key in self._disconnected if self.events[key].size > MAX_RETAINED_BYTES * PROGRAM_ALLOWANCE]
+        return max(large, key=lambda key: size_class(self.events[key].size), default=None)
 
     def _warn_of_eviction(self, key: Key) -> None:
         """Log a rate-limited warning if the evicted event was published on this node, which is node 0 in a key."""

@@ -283,8 +283,9 @@ class Subscriptions:
             count_malformed(self._counters, "body")
             return []
         node = None if pull.node is None else self._normalize_node(pull.node)
-        outputs = self._fanout.pull(client, msgspec.structs.replace(pull, node=node))
-        return outputs + broker_message(client, Envelope(Kind.CONTROL, topic=PULL), codec.encode(pull))
+        outputs, turn = self._fanout.pull(client, msgspec.structs.replace(pull, node=node))
+        echo = msgspec.structs.replace(pull, turn=turn)
+        return outputs + broker_message(client, Envelope(Kind.CONTROL, topic=PULL), codec.encode(echo))
 
     def _normalize_node(self, node: int) -> int:
         return 0 if node == self._directory.node.number else node

@@ -18,6 +18,7 @@ from support.waiting import wait_until
 @pytest.fixture
 async def brokers(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Brokers]:
     monkeypatch.setattr(latest, "ECHO_TIMEOUT_SECONDS", 3600)
+    monkeypatch.setattr(latest, "POLL_ECHO_SECONDS", 3600)
     brokers = Brokers(folder)
     try:
         await brokers.start(1)
@@ -107,19 +108,49 @@ async def test_an_event_that_has_arrived_unasked_is_replaced(bus: covey.Connecti
         await assert_has_no_more(camera, events)
 
 
-async def test_polling_without_a_timeout_reaches_every_topic(bus: covey.Connection, camera: covey.Connection) -> None:
-    topics = set()
+@pytest.mark.parametrize(
+    ("pattern", "is_latest"), [("cam.a", False), ("cam.b", False), ("cam.*", False), ("cam.a", True), ("cam.*", True)]
+)
+async def test_topics_take_turns_beside_another_subscription_of_the_connection(
+    bus: covey.Connection, camera: covey.Connection, pattern: str, is_latest: bool
+) -> None:
+    turns = ""
+    async with bus.subscribe("cam.*", latest=True) as viewer, bus.subscribe(pattern, latest=is_latest) as other:
+        for number in range(9):
+            for name in "abc":
+                await publish(camera, f"cam.{name}", number)
+            await anext(other)
+            event = await anext(viewer)
+            assert event.body == number
+            turns += event.topic[-1]
+    assert sorted(turns[:3]) == list("abc")
+    assert turns == turns[:3] * 3
+
+
+async def test_polling_yields_the_newest_event_of_each_topic_in_turn(
+    bus: covey.Connection, camera: covey.Connection
+) -> None:
     async with bus.subscribe("cam.*", latest=True) as events:
-        await publish(camera, "cam.a", 0)
-        await publish(camera, "cam.b", 0)
-        for number in range(6):
-            await publish(camera, "cam.a", number)
-            try:
-                topics.add((await events.get(timeout=0)).topic)
-            except covey.Timeout:
-                assert not topics
-            await bus.call("bus", "ping")
-    assert topics == {"cam.a", "cam.b"}
+        with pytest.raises(covey.Timeout):
+            await events.get(timeout=0)
+        for number, topic in enumerate(["cam.a", "cam.b"] * 3):
+            await publish(camera, "cam.a", "outdated", number)
+            await publish(camera, "cam.b", "outdated", number)
+            event = await events.get(timeout=0)
+            assert (event.topic, event.body) == (topic, number)
+
+
+async def test_a_poll_takes_what_has_arrived_if_the_broker_does_not_answer(
+    bus: covey.Connection, camera: covey.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(latest, "POLL_ECHO_SECONDS", 0.01)
+    await publish(camera, "cam.a", "retained")
+    async with bus.subscribe("cam.*", latest=True) as events:
+        await bus.call("bus", "ping")
+        monkeypatch.setattr(bus._subscriptions, "send_pull", lambda pull: None)
+        assert (await events.get(timeout=0)).body == "retained"
+        with pytest.raises(covey.Timeout):
+            await events.get(timeout=0)
 
 
 @pytest.mark.parametrize("pattern", ["cam.*", "cam.a"])

@@ -7,10 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from covey.bus.messages import Kind
 from covey.bus.rpc.client import connect
 from covey.bus.rpc.events import subscription
 from covey.bus.server.broker import BrokerSettings
 from covey.bus.server.broker_service import run_broker
+from covey.bus.server.events import retained
 from covey.bus.transport import flow_control
 from covey.errors import BadArguments
 
@@ -82,6 +84,42 @@ async def test_unread_events_are_reported_to_the_subscriber_and_counted(folder: 
             accounted[event.topic] += 1 + event.missed
             last = event.body if event.topic == "app.late" else last
         assert accounted == {"app.first": total, "app.late": 500}
+
+
+async def test_evicted_frames_are_missed_once_and_only_by_earlier_subscriptions(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retained, "MAX_RETAINED_BYTES", 35_000)
+    try_add = flow_control.Window.try_add
+
+    def refuse_events(window: flow_control.Window, kind: Kind, size: int) -> bool:
+        return kind is not Kind.EVENT and try_add(window, kind, size)
+
+    async def publish_round() -> None:
+        for number in range(5):
+            await camera.publish(f"cam.{number}", bytes(10_000))
+            await camera.flush()
+
+    async def read_losses(events: subscription.Subscription, count: int) -> dict[str, int]:
+        return {event.topic[-1]: event.missed for event in [await anext(events) for _ in range(count)]}
+
+    async with (
+        run_broker(BrokerSettings(f"{folder}/run")),
+        connect(folder) as bus,
+        connect(folder) as camera,
+        bus.subscribe("cam.*") as events,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(flow_control.Window, "try_add", refuse_events)
+            for _ in range(3):
+                await publish_round()
+        bus._send_ack()
+        assert await read_losses(events, 3) == {"2": 2, "3": 2, "4": 2}
+        async with bus.subscribe("cam.0") as later:
+            await publish_round()
+            assert await read_losses(later, 1) == {"0": 0}
+        assert await read_losses(events, 5) == {"0": 3, "1": 3, "2": 0, "3": 0, "4": 0}
+        assert (events.missed, events.missed_is_exact) == (12, True)
 
 
 async def test_calls_with_very_long_trace_ids_are_answered(folder: Path) -> None:

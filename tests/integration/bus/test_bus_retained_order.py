@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 import covey
@@ -42,17 +43,40 @@ async def read_to_end(brokers: Brokers, events: Subscription) -> list[object]:
     return bodies
 
 
+@pytest.mark.parametrize("latest", [False, True])
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
 async def test_the_event_of_an_exited_publisher_yields_to_a_newer_one_on_another_node(
-    brokers: Brokers, bus: covey.Connection, first: int, second: int
+    brokers: Brokers, bus: covey.Connection, first: int, second: int, latest: bool
 ) -> None:
     await brokers.publish(first, "old")
     await brokers.publish(second, "new")
     for _ in range(2):  # The second subscription joins one that the other node has confirmed.
-        events = await bus.subscribe("job.*", node="all").__aenter__()
+        events = await bus.subscribe("job.*", node="all", latest=latest).__aenter__()
         assert (await anext(events)).body == "new"
     assert await read_to_end(brokers, events) == []
     assert events.missed == 0
+
+
+@pytest.mark.parametrize("latest", [False, True])
+@pytest.mark.parametrize(("is_other_down", "expected"), [(False, "new"), (True, "old")])
+async def test_a_poll_waits_for_the_other_nodes_but_not_forever(
+    brokers: Brokers,
+    bus: covey.Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    latest: bool,
+    is_other_down: bool,
+    expected: str,
+) -> None:
+    await brokers.publish(1, "old")
+    await brokers.publish(2, "new")
+    if is_other_down:
+        monkeypatch.setattr(subscription, "PEERS_CONFIRM_SECONDS", 0.05)
+        await brokers.stop(2)
+    events, event = bus.subscribe("job.*", node="all", latest=latest), None
+    while event is None:
+        with suppress(covey.Timeout):
+            event = await events.get(timeout=0)
+    assert event.body == expected
 
 
 async def test_the_events_of_connected_publishers_come_oldest_first(brokers: Brokers, bus: covey.Connection) -> None:

@@ -172,6 +172,16 @@ def test_large_events_go_first(frame_count: int, frame_size: int, camera_count: 
     assert len(retained.events) < state_count + frame_count
 
 
+def test_large_events_of_disconnected_sources_go_before_those_of_a_connected_one() -> None:
+    retained = RetainedEvents()
+    for name, size in (("state", 50), ("map", 400_000), *((f"gone{number}", 6_000_000) for number in range(5))):
+        publish(retained, f"{name}@1", 1, topic=f"app.{name}", size=size)
+        retained.mark_disconnected(name)
+    for number in range(4):
+        publish(retained, "camera@1", 1, topic=f"app.frame{number}", size=6_000_000)
+    assert sources(retained) == ["state@1", "map@1", "gone4@1", *["camera@1"] * 4]
+
+
 def bytes_written() -> int:
     counters = dict(line.split(": ") for line in Path("/proc/thread-self/io").read_text().splitlines())
     return int(counters["wchar"])
