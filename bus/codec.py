@@ -19,7 +19,8 @@ from covey.errors import CoveyError, Malformed, TooLarge, UsageError, custom_att
 from .messages import MAX_NAME_LENGTH, PROTOCOL, RESPONSE_KINDS, Envelope, ErrorBody, ItemVariant, Kind
 from .values import models, nesting
 from .values.arrays import packing
-from .values.arrays.splicing import SplicingEncoder
+from .values.arrays.layout import BIN_32, MIN_LONG_BYTES
+from .values.arrays.splicing import Parts, SplicingEncoder
 
 MAX_ENVELOPE_BYTES = 16 * 1024
 """Maximum envelope size in bytes."""
@@ -171,27 +172,36 @@ def topic_prefixes(built_in: tuple[str, ...]) -> tuple[str, ...]:
 _CORE_TOPICS = topic_prefixes(CORE_CLIENTS)
 
 
-def encode_with_secrets(value: Any, topic: str = "", own_topics: tuple[str, ...] = _CORE_TOPICS) -> bytes:
+def encode_with_secrets(
+    value: Any, topic: str = "", own_topics: tuple[str, ...] = _CORE_TOPICS, join: Callable[[Parts], Any] = b"".join
+) -> bytes:
     """Like `encode_item`, but accept pydantic's secrets, with the marks that hide them from taps.
 
     covey's own services still refuse them, because they store or pass on what they get, which loses the marks. They
     also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
-    `own_topics` has their `topic_prefixes`.
+    `own_topics` has their `topic_prefixes`. Large bytes and arrays are copied only by `join`, whose result is returned.
     """
-    encode_value = encode
-    if "numpy" in sys.modules:
+    encode_value: Callable[[Any], Any] = encode
+    if type(value) is bytes and MIN_LONG_BYTES <= len(value) <= MAX_BODY_BYTES:
+        encode_value = _list_bytes_parts
+    elif "numpy" in sys.modules:
         encode_value = _encode_plain_data if topic.startswith(own_topics) else _encode_with_arrays
     try:  # This runs twice for every call, so it does without `encode_item`.
-        data = encode_value(value)
+        data: Any = encode_value(value)
     except UnicodeEncodeError, OverflowError, RecursionError:
         data = _encode_or_explain(value, encode_value)  # This raises the error as a CoveyError.
     except TypeError:
         if topic.startswith(own_topics):
             raise
         return encode_item(value, _encode_secrets)
-    if len(data) > MAX_BODY_BYTES:
-        raise _too_large_error(data)
-    return data
+    item: bytes = join(data) if type(data) is list else data
+    if len(item) > MAX_BODY_BYTES:
+        raise _too_large_error(item)
+    return item
+
+
+def _list_bytes_parts(value: bytes) -> Parts:
+    return [BIN_32 + len(value).to_bytes(4, "big"), value]
 
 
 def _convert_to_plain_data(value: Any) -> Any:
@@ -210,11 +220,17 @@ _encode_plain_data = msgspec.msgpack.Encoder(enc_hook=_convert_to_plain_data).en
 
 def join_items(items: list[bytes]) -> bytes:
     """Return the body of a message with these items, at least one."""
-    if len(items) == 1:
-        return items[0]
+    return items[0] if len(items) == 1 else b"".join(list_body_parts(items))
+
+
+def list_body_parts(items: list[bytes]) -> Parts:
+    """Return what `join_items` joins."""
     count = len(items)
+    if count == 1:
+        return [*items]
     # The items are encoded already, so only a msgpack array header is added: fixarray, or else array 16.
-    return (bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")) + b"".join(items)
+    header = bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+    return [header, *items]
 
 
 def split_items(body: bytes | memoryview, count: int) -> list[bytes | memoryview | msgspec.Raw]:

@@ -57,6 +57,7 @@ from covey.bus.transport.inproc import Pipe, listener_at
 from covey.bus.transport.ipc import IpcConnection
 from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user_label
 from covey.bus.transport.trust import RateLimit
+from covey.bus.values.arrays.splicing import Parts
 from covey.bus.values.pydantic_types import is_model
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import (
@@ -113,6 +114,12 @@ HELLO_RETRY_SECONDS = 2.0
 
 REJECTION_WAIT_SECONDS = 2.0
 """Seconds for which a flushing or closing client waits to learn whether the broker denies its last events."""
+
+ACK_DELAY_SECONDS = 0.02
+"""How long the acknowledgement of events in shared memory may wait for further ones."""
+
+MAX_POSTPONED_BYTES = 3 * 1024 * 1024
+"""The most that waits in this way. It keeps its slots and its room in the broker's window."""
 
 DEFAULT_DRAIN_SECONDS = 30.0
 
@@ -186,6 +193,8 @@ class Client:
         self._pending_hellos: deque[asyncio.Future[None] | None] = deque()
         self._read_messages = self._read_bytes = 0  # Counted from the first welcome on this connection.
         self._acked_messages = self._acked_bytes = 0
+        self._postponed_bytes = 0  # They do not count towards an acknowledgement until the timer fires.
+        self._ack_timer: asyncio.TimerHandle | None = None
         self._reported_losses = (0, 0, 0)
         self._denial: Denied | None = None  # The first denial of an event that has not been raised yet.
         self._is_registered = False
@@ -310,7 +319,7 @@ class Client:
             await self._outbox.connection.close()
         finally:
             self._outbox.unconfirmed_sends.close()
-            self._outbox.segment_writer = None
+            self._outbox.close_segment()
             self._segment_reader.forget_all()
         await notify_closed(self._middleware)
 
@@ -554,7 +563,7 @@ class Client:
                     return
         has_waited = False
         try:
-            item = self._encode(topic, body)
+            item = self._encode(topic, body, self._outbox.join_event)
             if self._event_room.is_short and not self._is_component:  # A component's protocols must not stall.
                 has_waited = True
                 async with self._event_room.waiting(DEFAULT_TIMEOUT_SECONDS):
@@ -744,13 +753,13 @@ class Client:
         if self.binding.is_suspended:
             raise self.binding.error()
 
-    def _encode(self, topic: str, value: Any) -> bytes:
+    def _encode(self, topic: str, value: Any, join: Callable[[Parts], Any] = b"".join) -> bytes:
         if self._disconnected or self._closed or self.binding.is_suspended:  # A call for each message would cost more.
             self._check_connected()
         if quota is not None and not self._is_component and not quota.allow(time.monotonic(), ""):
             message = f"rate limit exceeded: more than {quota.rate:g} messages a second"
             raise Overloaded(message, "send only changes, or combine messages")
-        return encode_body(topic, value, self._own_topics)
+        return encode_body(topic, value, self._own_topics, join)
 
     def _send_control(self, topic: str, body: bytes) -> None:
         if self._closed or self._disconnected:
@@ -863,6 +872,7 @@ class Client:
     def _on_shared_event(self, reference: Reference) -> None:
         """Receive an event in shared memory. Flow control counts it as if it had come through the socket."""
         size = len(reference.envelope) + reference.size
+        self._postpone_ack(size)
         if (body := self._segment_reader.find_body(reference)) is not None:
             self._receive(codec.decode_envelope(reference.envelope), body, size)
         else:  # The subscriptions learn of the loss from the sequence numbers.
@@ -884,12 +894,25 @@ class Client:
             self._read_bytes += size
             if (
                 self._read_messages - self._acked_messages >= ACK_AFTER_MESSAGES
-                or self._read_bytes - self._acked_bytes >= ACK_AFTER_BYTES
+                or self._read_bytes - self._acked_bytes >= ACK_AFTER_BYTES + self._postponed_bytes
                 or self._subscriptions.loss_totals != self._reported_losses
             ):
                 self._send_ack()
 
+    def _postpone_ack(self, size: int) -> None:
+        """Let several events in shared memory share an acknowledgement, which costs about as much as each of them."""
+        self._postponed_bytes = min(self._postponed_bytes + size, MAX_POSTPONED_BYTES)
+        if self._ack_timer is None:
+            self._ack_timer = self._loop.call_later(ACK_DELAY_SECONDS, self._send_postponed_ack)
+
+    def _send_postponed_ack(self) -> None:
+        self._ack_timer = None
+        self._postponed_bytes = 0
+        if self._read_bytes - self._acked_bytes >= ACK_AFTER_BYTES:
+            self._send_ack()
+
     def _send_ack(self) -> None:
+        self._postponed_bytes = 0
         self._acked_messages, self._acked_bytes = self._read_messages, self._read_bytes
         self._reported_losses = self._subscriptions.loss_totals
         # The totals refer to the window of the broker that welcomed this client, and would mean nothing to another.
@@ -1059,6 +1082,7 @@ class Client:
         self._disconnected = True
         self._registrar.connection_ended()
         self._streams.break_all()
+        self._outbox.close_segment()
         self._outbox.discard()
         self._segment_reader.forget_all()
         self._outbox.unconfirmed_sends.report("the broker disconnected")
@@ -1073,10 +1097,10 @@ def read_drain(drain: DurationLike) -> float:
     return seconds
 
 
-def encode_body(topic: str, value: Any, own_topics: tuple[str, ...]) -> bytes:
+def encode_body(topic: str, value: Any, own_topics: tuple[str, ...], join: Callable[[Parts], Any] = b"".join) -> bytes:
     """Return the bytes of a body; raises TooLarge, UsageError."""
     try:
-        return codec.encode_with_secrets(value, topic, own_topics)
+        return codec.encode_with_secrets(value, topic, own_topics, join)
     except TypeError as error:
         raise UsageError(f"the message for '{topic}' cannot be sent: {error}") from None
 

@@ -72,7 +72,7 @@ def prepare_publish(
     if durable or id is not None or key is not None or give_up_after is not None:
         return None
     try:
-        item = encode_body(topic, body, bus._own_topics)
+        item = encode_body(topic, body, bus._own_topics, bus._outbox.join_event)
         message = OneWay(EVENT, "", topic, item, cause or current_cause.get(), "", explicit_headers.get())
         bus._outbox.check(message.destination, topic, message.cluster, message.cause)
     except CoveyError as error:

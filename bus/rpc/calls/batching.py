@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 from covey.bus import codec
@@ -31,6 +32,7 @@ from covey.bus.transport.inproc import Pipe
 from covey.bus.transport.ipc import IpcConnection
 from covey.bus.transport.priorities import is_for_user, is_urgent, mixed_topic
 from covey.bus.transport.traffic import BULK_TOPIC_SUFFIXES
+from covey.bus.values.arrays.splicing import Parts
 from covey.errors import Overloaded, TooLarge, UsageError
 
 from .unconfirmed_sends import UnconfirmedSends
@@ -158,8 +160,8 @@ class Batch:
         has_item_fields = self.variants or self.causes or self.request_ids or self.item_headers
         self.is_plain = not has_item_fields and self.size + len(item) < MAX_BATCH_BYTES
 
-    def encode(self) -> tuple[bytes, bytes]:
-        """Return envelope and body."""
+    def encode_envelope(self) -> bytes:
+        """Return the envelope; raises TooLarge, UsageError."""
         kind, topic, cluster, timeout = self.variant
         variants = tuple(self.variants)
         if variants:
@@ -195,7 +197,7 @@ class Batch:
             0,
             tuple(self.item_headers) or ((self.headers,) if self.headers else ()),
         )
-        return codec.encode_envelope(envelope), codec.join_items(self.items)
+        return codec.encode_envelope(envelope)
 
 
 class ControlMessage:
@@ -401,7 +403,18 @@ class Outbox:
     def republish_retained(self) -> None:
         """Repeat the last event of each topic for a restarted broker."""
         for envelope, item in self._retained.values():
-            self.connection.put(codec.encode_envelope(envelope), item)
+            self.connection.put(codec.encode_envelope(envelope), bytes(item))
+
+    def join_event(self, parts: Parts) -> Any:
+        """Copy a large event's encoding to where it will be sent from, and return the item. Any thread may call it."""
+        writer = self.segment_writer
+        return writer.join(parts) if writer else b"".join(parts)
+
+    def close_segment(self) -> None:
+        """Let go of the segment, whose connection has ended. The retained events must not keep it open."""
+        if self.segment_writer:
+            self.segment_writer = None
+            self._retained = {topic: (envelope, bytes(item)) for topic, (envelope, item) in self._retained.items()}
 
     def discard(self) -> None:
         """Drop the open batches after a disconnect, and the segment, which was that connection's."""
@@ -488,18 +501,20 @@ class Outbox:
         self._singles_in_a_row = self._singles_in_a_row + 1 if len(batch.items) == 1 else 0
         self._consume_sequence(batch)
         try:
-            message = batch.encode()
+            envelope = batch.encode_envelope()
         except TooLarge, UsageError:  # A response inherits the request's unvalidated trace ids. Send it without them.
             batch.causes = []
             try:
-                message = batch.encode()
+                envelope = batch.encode_envelope()
             except (TooLarge, UsageError) as error:
                 log.warning("dropped a reply to '%.40s': %s", batch.variant[1], error)
                 return
         if self.segment_writer and self._is_for_segment(batch):
-            self.segment_writer.send(*message)
+            self.segment_writer.send(envelope, batch.items)
             return
-        self.connection.put(*message)
+        body = codec.join_items(batch.items)
+        # An event is in a slot if it was encoded before a disconnection.
+        self.connection.put(envelope, bytes(body) if batch.sequence else body)
         self._count_sends(batch)
 
     def _count_sends(self, batch: Batch) -> None:

@@ -39,7 +39,7 @@ _STRUCT_CODES = {
     "f2": "e", "f4": "f", "f8": "d",
 }  # fmt: skip
 _CHARACTER_BYTES = 4
-_EXT_32, _ARRAY_OF_3, _BIN_32 = b"\xc9", b"\x93", b"\xc6"
+_EXT_32, _ARRAY_OF_3, BIN_32 = b"\xc9", b"\x93", b"\xc6"
 
 _Shape = Annotated[tuple[Annotated[int, msgspec.Meta(ge=0)], ...], msgspec.Meta(max_length=MAX_DIMENSIONS)]
 _decode_fields = msgspec.msgpack.Decoder(tuple[str, _Shape, memoryview]).decode
@@ -87,7 +87,7 @@ class Layout:
         """Return what precedes `data` in the encoded extension, if `data` has at least `MIN_LONG_BYTES`."""
         size = len(self.data)
         encode = msgspec.msgpack.encode
-        fields = _ARRAY_OF_3 + encode(self.dtype) + encode(self.shape) + _BIN_32 + size.to_bytes(4, "big")
+        fields = _ARRAY_OF_3 + encode(self.dtype) + encode(self.shape) + BIN_32 + size.to_bytes(4, "big")
         return _EXT_32 + (len(fields) + size).to_bytes(4, "big") + bytes([EXTENSION_TYPE]) + fields
 
     def __str__(self) -> str:

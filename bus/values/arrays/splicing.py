@@ -1,8 +1,8 @@
-"""Encodes a value with large arrays, and copies each of them only once.
+"""Encodes a value with large arrays without copying them.
 
 msgspec needs an extension's payload in one piece, so an array would be copied into that, and then into the message.
-Here the value is encoded with a random placeholder for each large array, and the arrays are then spliced in. The result
-has the same bytes.
+Here the value is encoded with a random placeholder for each large array, and the arrays are then spliced in. The
+resulting parts add up to the same bytes, and are copied once, to wherever the message is to be.
 """
 
 import os
@@ -18,6 +18,9 @@ from .packing import read_layout
 
 PLACEHOLDER_BYTES = 16
 
+type Parts = list[bytes | memoryview]
+"""An encoding in pieces. They may be views of the value itself, which can change later."""
+
 
 class _LargeArrayFound(Exception):
     """Interrupts msgspec, so that a value without a large array needs no state."""
@@ -31,8 +34,8 @@ class SplicingEncoder:
         self._max_bytes = max_bytes
         self._encode_small = msgspec.msgpack.Encoder(enc_hook=self._stop_at_large_array).encode
 
-    def encode(self, value: Any) -> bytes:
-        """Return the bytes of a value; raises as msgspec does. numpy must have been imported."""
+    def encode(self, value: Any) -> bytes | Parts:
+        """Return the encoding of a value; raises as msgspec does. numpy must have been imported."""
         try:
             return self._encode_small(value)
         except _LargeArrayFound:
@@ -52,7 +55,7 @@ class SplicingEncoder:
         is_registered = not registered_types.conversions.keys().isdisjoint(cls.__mro__)
         return MIN_LONG_BYTES <= value.nbytes <= self._max_bytes and not is_registered
 
-    def _splice(self, value: Any) -> bytes:
+    def _splice(self, value: Any) -> Parts:
         placeholder = os.urandom(PLACEHOLDER_BYTES)
         layouts: list[Layout] = []
 
@@ -63,7 +66,7 @@ class SplicingEncoder:
             return msgspec.Raw(placeholder)
 
         first, *others = msgspec.msgpack.encode(value, enc_hook=set_aside).split(placeholder)
-        parts: list[bytes | memoryview] = [first]
+        parts: Parts = [first]
         for layout, following in zip(layouts, others, strict=True):
             parts += [layout.encode_long_head(), layout.data, following]
-        return b"".join(parts)
+        return parts

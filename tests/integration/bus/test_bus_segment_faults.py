@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -111,6 +112,26 @@ def test_frames_stay_intact_under_kills_pauses_and_slow_readers(pipeline: Pipeli
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_frames_stay_intact_under_many_faults(pipeline: Pipeline, seed: int) -> None:
     run_with_faults(pipeline, seed, rounds=12)
+
+
+def test_threads_of_a_blocking_client_may_reuse_their_buffers(pipeline: Pipeline, folder: Path) -> None:
+    import numpy
+
+    def publish(topic: str) -> None:
+        buffer = numpy.empty(100_000, numpy.uint8)
+        for number in range(1, 41):
+            buffer.fill(number + ord(topic[-1]))
+            bus.publish(topic, buffer)
+
+    pipeline.start("broker")
+    topics = ("frames.a", "frames.k", "frames.z")
+    with covey.connect_sync(folder) as bus, bus.subscribe("frames.*") as events, ThreadPoolExecutor() as threads:
+        list(threads.map(publish, topics))
+        for _ in range(40 * len(topics)):
+            event = events.get(timeout=30)
+            assert not event.missed
+            assert (event.body == event.sequence + ord(event.topic[-1])).all()
+        assert list_segments()[0].stat().st_blocks
 
 
 AS_NOBODY = """

@@ -5,6 +5,7 @@ import fcntl
 import os
 import random
 import resource
+import tracemalloc
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,14 @@ import pytest
 from covey.bus import codec
 from covey.bus.messages import SEGMENTS, Envelope, Kind
 from covey.bus.rpc.client import Client, connect
+from covey.bus.rpc.one_way import prepare_publish, send_prepared
 from covey.bus.segments import protocol, reader, segment, writer
 from covey.bus.segments.protocol import SEGMENT_BYTES, SHARED_EVENT_ENVELOPE, Offer, Reference
 from covey.bus.segments.reader import SegmentReader
 from covey.bus.segments.segment import Segment
 from covey.bus.server.interface import call_broker
 from covey.bus.server.routing import connections
+from covey.errors import TooLarge
 from msgspec.structs import replace
 from support.bus.brokers import Brokers, cluster
 from support.bus.frames import Frame, list_segments, make_frame
@@ -87,6 +90,44 @@ async def test_large_events_pass_through_a_few_slots_in_order_with_small_ones(
             assert [event.cause for event in received] == ["shot", "shot"]
     assert len(references) == 40
     assert len({reference.offset for reference in references}) < 10
+
+
+async def test_large_bytes_are_copied_only_into_their_slot(
+    local: LocalBroker, publisher: Client, references: list[Reference]
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
+    body = random.randbytes(2_000_000)
+    async with local.bus.subscribe("camera") as events:
+        tracemalloc.start()
+        try:
+            await publisher.publish("camera", body)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert (await anext(events)).body == body
+    assert peak < len(body) / 2
+    assert len(references) == 1
+
+
+async def test_events_that_are_refused_after_their_encoding_leave_their_slots_free(
+    local: LocalBroker, publisher: Client, references: list[Reference]
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
+    for _ in range(20):
+        with pytest.raises(TooLarge):
+            await publisher.publish("camera", bytes(SIZE), cause="x" * 10_000)
+    await pass_frames(publisher, local.bus, 1)
+    assert references[-1].offset < 10 * SIZE
+
+
+async def test_a_subscriber_that_gets_no_further_event_still_releases_its_slots(
+    local: LocalBroker, publisher: Client
+) -> None:
+    await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
+    async with local.bus.subscribe("camera") as events:
+        await publish_all(publisher, range(1), size=1_000_000)
+        await anext(events)
+        await wait_until(lambda: local.bus._acked_bytes > 1_000_000)
 
 
 async def test_unread_frames_keep_their_slots_and_a_full_segment_means_bytes(
@@ -247,12 +288,19 @@ async def test_a_new_segment_is_used_after_a_restart_of_the_broker(folder: Path,
         unread = await subscriber.subscribe("camera").__aenter__()
         await publish_all(publisher, range(3))
         await wait_until(lambda: unread.backlog == 3)
+        still = random.randbytes(SIZE)  # The publisher retains it in its slot.
+        await publisher.publish("still", still)
+        late = prepare_publish(publisher, "late", still)
         publisher.welcomed.clear()
         subscriber.welcomed.clear()
         await brokers.stop(1)
         await brokers.start(1)
         await publisher.welcomed.wait()
         await subscriber.welcomed.wait()
+        send_prepared(publisher, [late])
+        del late
+        for topic in ("still", "late"):
+            assert (await anext(subscriber.subscribe(topic))).body == still
         await pass_frames(publisher, subscriber, WARM_UP_FRAMES + 3)
         assert [(await anext(unread)).body for _ in range(3)] == [frame(number) for number in range(3)]
     await brokers.stop(1)
@@ -265,17 +313,17 @@ def test_a_reference_that_outlives_its_broker_does_not_find_a_later_event(has_pu
     sent: list[bytes] = []
     sender = writer.SegmentWriter(lambda envelope, body, shared_bytes: sent.append(body))
     for _ in range(writer.EVENTS_BEFORE_OFFER):
-        sender.send(b"envelope", b"warm-up")
+        sender.send(b"envelope", [b"warm-up"])
     offer = replace(Offer.decode(sent[-2]), pid=os.getpid())
     broker = Segment.open(offer, os.geteuid())
     broker.hold_all()
     subscriber = SegmentReader(lambda topic, body: None)
     subscriber.map(offer)
     for body in (b"first", b"second"):
-        sender.send(b"envelope", body)
+        sender.send(b"envelope", [body])
     broker.release(0)
     broker.release(1)
-    sender.send(b"envelope", b"third")
+    sender.send(b"envelope", [b"third"])
     first, second, third = map(Reference.decode, sent[-3:])
     if has_publisher_exited:
         del sender

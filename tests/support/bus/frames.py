@@ -53,13 +53,18 @@ async def broker(folder: Path, rng: random.Random, report: Callable[[str], None]
 
 async def publisher(folder: Path, rng: random.Random, report: Callable[[str], None]) -> None:
     """Publish frames on two topics. A frame's id is the sequence number that it must arrive with."""
+    import numpy  # The fast suite imports this module too.
+
     counts = dict.fromkeys(("frames.left", "frames.right"), 0)
     async with covey.connect(folder) as bus:
         report("ready")
         while True:
             topic = rng.choice(list(counts))
+            frame = make_frame(rng, rng.choice(SIZES), counts[topic] + 1)
+            if rng.random() < 0.5:  # An array is encoded straight into its slot.
+                frame["data"] = numpy.frombuffer(frame["data"], numpy.uint8)
             with suppress(covey.CoveyError):
-                await bus.publish(topic, make_frame(rng, rng.choice(SIZES), counts[topic] + 1))
+                await bus.publish(topic, frame)
                 counts[topic] += 1
             await asyncio.sleep(rng.choice((0, 0, 0.002, 0.005)))
 

@@ -11,9 +11,10 @@ CAPACITY = 100 * ALIGNMENT_BYTES
 
 
 def take(slots: Slots, size: int, held: set[Slot]) -> Slot | None:
-    slots.reclaim(lambda slot: slot not in held)
-    if slot := slots.find_room(size):
-        slots.occupy(slot)
+    slots.reclaim(lambda slot, serial: slot not in held)
+    if slot := slots.take(size):
+        assert slot not in held
+        slots.retire(slot, 0)
         held.add(slot)
     return slot
 
@@ -23,21 +24,28 @@ def test_a_held_slot_is_never_given_out_again_and_all_room_returns(seed: int) ->
     rng = random.Random(seed)
     slots = Slots(CAPACITY)
     held: set[Slot] = set()
-    serials = []
     for _ in range(500):
         size = rng.randint(1, rng.choice((CAPACITY // 30, CAPACITY // 3)))
         if slot := take(slots, size, held):
             assert slot.start >= 0 and slot.start + size <= slot.end <= CAPACITY
-            serials.append(slot.serial)
         assert all(first.end <= second.start for first, second in pairwise(sorted(held)))
         held -= {slot for slot in sorted(held) if rng.random() < 0.05}
-    assert serials == list(range(len(serials)))
     assert any(take(slots, CAPACITY, set()) for _ in range(100 // MAX_RECLAIM_ATTEMPTS + 1))
 
 
 def test_a_reader_that_keeps_up_needs_one_slot() -> None:
     slots = Slots(CAPACITY)
     assert {take(slots, 5000, set()).start for _ in range(50)} == {0}
+
+
+def test_a_slot_is_kept_until_it_is_retired_and_one_that_was_never_sent_is_free_at_once() -> None:
+    slots = Slots(CAPACITY)
+    slot = slots.take(CAPACITY)
+    slots.reclaim(lambda slot, serial: True)
+    assert slots.take(1) is None
+    slots.retire(slot, None)
+    slots.reclaim(lambda slot, serial: False)
+    assert slots.take(CAPACITY) == slot
 
 
 def test_the_slots_of_a_stopped_reader_do_not_keep_others_from_being_reused() -> None:
