@@ -206,6 +206,11 @@ class Dispatcher:
         recall = partial(self.done_jobs.recall_keys, [key])
         return await self.query(lambda machine: machine.cancel(key, may_keep), ("cancel", key[0]), recall)
 
+    async def free_id(self, key: JobKey, replaced_key: str | None) -> bool:
+        """Apply `QueueMachine.free_id`."""
+        recall = partial(self.done_jobs.recall_keys, [key])
+        return await self.query(lambda machine: machine.free_id(key, replaced_key), ("free_id", key[0]), recall)
+
     async def read_statuses(self, name: str, ids: Sequence[str], seconds: float) -> list[JobStatus]:
         """Return the first of these jobs that finish or are gone within `seconds`. With 0, return them in any state."""
         keys = [(name, job_id) for job_id in ids]

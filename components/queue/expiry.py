@@ -82,4 +82,5 @@ class Expiry:
         """Note that a queue was swept, and when the oldest job that remains was done."""
         queue = self._table.queues[name]
         queue.oldest_done = oldest_done
+        queue.has_unread_done = False
         queue.sweep_at = self._table.uptime + queue.done_count * SWEEP_PAUSE_SECONDS

@@ -201,7 +201,8 @@ class QueueMachine:
         lease.defaults = defaults
         lost = self._apply_report(queue, worker, running, outcomes)
         self.cancel_replaced(queue)
-        cancelled = [claim for claim in lost if self._is_cancelled(queue, worker, claim)]
+        lease.cancelled_ids &= {claim.id for claim in lost}
+        cancelled = [each for each in lost if each.id in lease.cancelled_ids or self._is_cancelled(queue, worker, each)]
         if leaving or not self.can_hand_out(queue):
             return Exchanged([], lost, cancelled)
         return Exchanged(hand_out(self.table, queue, Holder(worker, sequence), take, defaults), lost, cancelled)
@@ -292,6 +293,30 @@ class QueueMachine:
         if queue and queue.is_listed:
             for job_id in queue.turns.list_replaced(MAX_CHANGES_PER_TICK):
                 self.cancel((name, job_id))
+
+    def free_id(self, key: JobKey, replaced_key: str | None) -> bool:
+        """Return whether a put may try again, after the registry has found its id taken.
+
+        `replaced_key` is the key of a put with `replace`. If another such put has followed the job that has the id,
+        this one returns to an earlier version, and is no repetition. That job then makes way for it, in any state.
+        Raises NoQuorum while that cannot be told.
+        """
+        job = self.table.jobs.get(key)
+        if job is None or isinstance(job, Cancelled):
+            return True
+        if job.spec.key != replaced_key:
+            return False
+        name, job_id = key
+        queue = self.table.queues[name]
+        if not queue.is_superseded(job.spec):
+            if queue.has_unread_done and queue.done_count and not self.is_pending(key):
+                raise covey.NoQuorum(f"a new dispatcher is still reading the done jobs of '{name}'", "repeat it")
+            return False
+        if self.is_pending(key):
+            self.cancel(key)
+        else:
+            self.remove(name, job_id, state=None)
+        return True
 
     def _put_last(self, job: Failed) -> Failed:
         """Return a failed job as the newest of its key. It must not replace those that were put after it."""
@@ -411,7 +436,10 @@ class QueueMachine:
         if not self.is_pending(key):
             return False
         self.table.keep_turn(key)
-        job = self.table.get_runnable(key).to_cancelled()
+        pending = self.table.get_runnable(key)
+        if isinstance(pending, Running):
+            self.table.queues[queue].workers[pending.holder.worker].cancelled_ids.add(job_id)
+        job = pending.to_cancelled()
         share = self.table.usage.results
         if may_keep and self.limits.has_room(share, queue, job.count_bytes(key)):
             share.add(queue, job.count_bytes(key))

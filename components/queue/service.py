@@ -125,15 +125,32 @@ class QueueService:
         return await asyncio.gather(*map(write, jobs))
 
     async def _write_job(self, request: covey.Request, job: NewJob) -> Added | covey.CoveyError:
-        """Make the write that a client can make itself."""
+        """Add a job. Only the dispatcher knows whether the job that has its id is replaced, so a key needs it then."""
         try:
-            while (is_new := await call_registry(self._bus).add_job(**job.to_arguments())) is None:
-                await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
-                if job.key:
-                    await self.allow_keys(request)
+            is_new = await self._create_key(request, job)
+            if job.key and not is_new:
+                replaced_key = job.key if job.replace else None
+                if await self.free_id(request, queue=job.queue, id=job.id, replaced_key=replaced_key):
+                    is_new = await self._create_key(request, job)  # Only a concurrent put can have taken the id again.
         except covey.CoveyError as error:
             return error
         return Added(job.id, created=is_new)
+
+    async def _create_key(self, request: covey.Request, job: NewJob) -> bool:
+        """Make the write that a client can make itself, and return whether the id was free."""
+        while (is_new := await call_registry(self._bus).add_job(**job.to_arguments())) is None:
+            await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
+            if job.key:
+                await self.allow_keys(request)
+        return is_new
+
+    @covey.verb(covey.Role.COMPONENT, routine="never")
+    async def free_id(self, request: covey.Request, *, queue: str, id: str, replaced_key: str | None) -> bool:
+        """Free an id whose job a later put has replaced, and return whether the id is free."""
+        arguments = {"queue": queue, "id": id, "replaced_key": replaced_key}
+        return await self._router.route(
+            request, "free_id", arguments, bool, lambda dispatcher: dispatcher.free_id((queue, id), replaced_key)
+        )
 
     @covey.verb(covey.Role.COMPONENT)
     async def allow_keys(self, request: covey.Request) -> None:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from .applications import Applications
 from .job_keys import JobUsage
-from .jobs import OVERHEAD_BYTES, Cancelled, Done, Failed, QueuedJob, Runnable, Running
+from .jobs import OVERHEAD_BYTES, Cancelled, Done, Failed, QueuedJob, Runnable, Running, Spec
 from .notes import Notes
 from .owners import Owners
 from .ranking import Ranking
@@ -58,6 +58,8 @@ class Lease:
     """Whether its last exchange left it a free slot, in which it can start a job early."""
     kept_turns: set[tuple[str, str]] = field(default_factory=set)
     """The key and the id of each job that was cancelled or removed while it ran, until the worker stops listing it."""
+    cancelled_ids: set[str] = field(default_factory=set)
+    """Its jobs that were cancelled while they ran, until it stops listing their claims. A put may reuse their ids."""
 
     @property
     def owner(self) -> str | None:
@@ -80,6 +82,10 @@ class Queue:
     expiring: Ranking = field(default_factory=Ranking)
     """The failed jobs that expire, by the time of their failure."""
     turns: Turns = field(init=False)
+    last_replacements: dict[str, int] = field(default_factory=dict)
+    """For each key, the number of the latest job that was put with `replace`, for as long as that job is kept."""
+    has_unread_done: bool = False
+    """Whether `last_replacements` may lack done jobs of earlier dispatchers. The first sweep reads them all."""
     workers: dict[str, Lease] = field(default_factory=dict)
     is_listed: bool = True
     """Whether a new dispatcher has read all of its unfinished and cancelled jobs."""
@@ -124,6 +130,20 @@ class Queue:
     def list_startable(self, count: int, accepts: Callable[[str], bool] | None = None) -> list[str]:
         """Return the ids of the first ready jobs that no key holds up, and that `accepts` admits."""
         return self.by_state["ready"].first(count, MAX_STARTABLE_RANK, accepts)
+
+    def note_replacement(self, spec: Spec) -> None:
+        """Add a job to `last_replacements`, if it belongs there."""
+        if spec.replaces and not self.is_superseded(spec):
+            self.last_replacements[spec.key] = spec.number
+
+    def forget_replacement(self, spec: Spec) -> None:
+        """Undo `note_replacement`."""
+        if spec.replaces and self.last_replacements.get(spec.key) == spec.number:
+            del self.last_replacements[spec.key]
+
+    def is_superseded(self, spec: Spec) -> bool:
+        """Return whether a later job of this one's key was put with `replace`, whatever their states are now."""
+        return spec.number < self.last_replacements.get(spec.key, 0)
 
     def release_turns(self, lease: Lease, running_ids: Collection[str] = ()) -> None:
         """Pass on the turns that were kept for a worker, except for the jobs that it still runs."""
@@ -202,7 +222,9 @@ class JobTable:
             unlisted = usage.jobs.keys.get(name, 0) + usage.plain_events.keys.get(name, 0)
             done_count = usage.results.keys.get(name, 0)
             is_listed = not unlisted and name not in usage.cancelled.keys
-            self.queues[name] = Queue(is_listed=is_listed, unlisted=unlisted, done_count=done_count)
+            self.queues[name] = Queue(
+                is_listed=is_listed, unlisted=unlisted, done_count=done_count, has_unread_done=done_count > 0
+            )
 
     def load_stored(self, key: JobKey, job: QueuedJob) -> None:
         """Add a job that was read from its key in the registry. It replaces a cancelled one with its id."""
@@ -250,6 +272,7 @@ class JobTable:
         queue.by_state[job.state].add(job_id, job.rank)
         if job.spec.key:
             queue.turns.add(job_id, job)
+            queue.note_replacement(job.spec)
         if job.is_failing:
             queue.failing[job.state].add(job_id, job.rank)
         if isinstance(job, Runnable) and job.body.shared:
@@ -278,6 +301,8 @@ class JobTable:
         queue.by_state[job.state].remove(job_id)
         if job.spec.key:
             queue.turns.remove(job_id, job)
+            if not isinstance(job, Done):  # A done job is still kept when it leaves the memory.
+                queue.forget_replacement(job.spec)
         if job.is_failing:
             queue.failing[job.state].remove(job_id)
         if isinstance(job, Runnable) and job.body.shared:
@@ -375,6 +400,7 @@ class JobTable:
         job = self._unindex(key)
         if isinstance(job, Done):
             self.queues[key[0]].done_count -= 1
+            self.queues[key[0]].forget_replacement(job.spec)
         if not isinstance(job, Cancelled):  # The other keys of a cancelled job may belong to a new one.
             self.mark_changed(key)
 

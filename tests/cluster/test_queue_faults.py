@@ -96,6 +96,28 @@ def test_without_faults_each_job_runs_once(engine: str) -> None:
 
 
 @on_both_engines
+def test_a_return_to_an_earlier_version_runs_last(engine: str) -> None:
+    def index(versions: dict[str, str]) -> None:
+        indexed.update(versions)
+
+    indexed: dict[str, str] = {}
+    with running_site(engine, pace_seconds=0) as site:
+        follower = next(node for node in site.nodes if node is not site.find_primary())
+        with covey.connect_sync(follower.state) as bus:
+            queue = bus.queue("versions")
+            with queue.work(index, concurrency=4):
+                for key in map(str, range(30)):
+                    for version in "ABA":
+                        job = queue.put({key: version}, id=version + key, key=key, replace=True)
+                        assert job.is_new
+                        if int(key) % 3 == 0:
+                            job.result(TIMEOUT_SECONDS)
+                    assert not queue.put({key: "repeated"}, id=job.id, key=key, replace=True).is_new
+                    job.result(TIMEOUT_SECONDS)
+            assert list(indexed.values()) == ["A"] * 30
+
+
+@on_both_engines
 def test_faults_lose_no_job_and_repeat_no_completed_one(engine: str, capsys: pytest.CaptureFixture[str]) -> None:
     rng = random.Random(f"{SEED} {engine}")
     with running_site(engine, pace_seconds=0.08) as site:

@@ -84,7 +84,8 @@ class Queue:
         Ready jobs start by their `priority`, from 9 down to 0, and then oldest first. `cause` is the trace id.
 
         The queue's jobs that share a `key` run one at a time, in the order of their puts, whatever their priority and
-        delay. `replace` also cancels those of them that wait. During an upgrade, a key raises Refused.
+        delay. `replace` also cancels those of them that wait, and takes the `id` from one that a later put with
+        `replace` has followed. During an upgrade, a key raises Refused.
 
         Raises QueueFull, TooLarge or Denied, or the error of an outage that lasts for `give_up_after`, by default 20 s.
         The job may then exist: to try again safely, pass the error's `details["id"]` as `id`.

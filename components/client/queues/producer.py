@@ -216,7 +216,8 @@ class Producer:
         """Make one try, and return whether it has added the job."""
         arguments = job.to_arguments()
         is_new = await call_registry(self._bus, timeout=timeout).add_job(**arguments)
-        if is_new is None:  # The queues have never been used, or are still stored in an older format.
+        may_be_replaced = job.key and not is_new  # The registry cannot tell whether the job with this id still counts.
+        if is_new is None or may_be_replaced:  # None means that the queues are unused, or stored in an older format.
             return (await call_queue(self._bus, timeout=timeout).put(**arguments)).created
         return is_new
 

@@ -7,7 +7,7 @@ import pytest
 from covey.components.interfaces.queue import NewJob, call_queue
 from covey.components.queue.job_keys import FENCE_KEY
 from covey.testing import clock, cluster, node
-from support.queues.hosted import on_node
+from support.queues.hosted import failing, on_node
 
 __all__ = ["clock", "cluster", "node"]
 
@@ -57,6 +57,47 @@ async def test_a_burst_with_replace_runs_once_and_a_repeated_id_replaces_nothing
     async with queue.work(handle, concurrency=4):
         await later.result(60)
     assert handled == [3, 4]
+
+
+@pytest.mark.parametrize(
+    ("gap", "expected"),
+    [(0, "A"), (0.5, "AA"), (1.5, "ABA"), (5, "ABA")],
+    ids=["both wait", "the first runs", "the second runs", "both are done"],
+)
+@on_node
+async def test_a_return_to_an_earlier_version_runs_last_and_its_repetition_adds_nothing(node, gap, expected):
+    async def handle(version: str):
+        await asyncio.sleep(1)
+        handled.append(version)
+
+    async def put(version):
+        return await queue.put(version, id=version, key="document", replace=True)
+
+    handled = []
+    queue = node.bus.queue("q")
+    async with queue.work(handle, concurrency=2):
+        await queue.put("other", key="document")
+        await asyncio.sleep(1.01 if gap else 0)
+        await put("A")
+        await asyncio.sleep(min(gap, 0.1))
+        await put("B")
+        await asyncio.sleep(gap)
+        job = await put("A")
+        assert (job.is_new, (await put("A")).is_new) == (True, False)
+        await job.result(60)
+        with failing(node.bus, "put", times=1, after_effect=True):
+            assert not (await put("A")).is_new
+        await asyncio.sleep(10)
+    assert handled == ["other", *expected]
+
+
+@on_node
+async def test_a_put_without_replace_gets_the_id_of_a_job_that_has_just_been_replaced(node):
+    queue = node.bus.queue("q")
+    for number in range(10):
+        await queue.put(id=f"A{number}", key="document")
+        await queue.put(id=f"B{number}", key="document", replace=True)
+        assert (await queue.put(id=f"A{number}", key="document")).is_new
 
 
 @on_node

@@ -1,10 +1,12 @@
 """What a web page needs of a job: its progress, its cancellation and its typed result. On a virtual clock."""
 
 import asyncio
+import json
 from dataclasses import dataclass
 from typing import Literal
 
 import covey
+import msgspec
 import pytest
 from covey.apps.unhandled import PATIENCE_SECONDS
 from covey.components.client.queues.progress_reports import MAX_REPORTS, PROGRESS_SECONDS
@@ -97,6 +99,37 @@ async def test_a_cancelled_job_gives_way_to_a_put_and_can_be_removed(node):
     assert await queue.remove(state="cancelled") == 1
     with pytest.raises(covey.JobNotFound):
         await job.info()
+
+
+@on_node
+async def test_a_handler_learns_that_its_job_was_cancelled_although_a_put_has_taken_the_id(node, caplog):
+    async def handle(body: str) -> str:
+        if body == "old":
+            await asyncio.Event().wait()
+        return body
+
+    caplog.set_level("INFO", "covey.components.client.queues.worker")
+    queue = node.bus.queue("q")
+    job = await queue.put("old", id="a")
+    async with queue.work(handle):
+        await asyncio.sleep(1)
+        assert await job.cancel()
+        assert await (await queue.put("new", id="a")).result(60) == "new"
+    assert "the job a of 'q' was cancelled" in caplog.text
+    assert "lost the job" not in caplog.text
+
+
+@on_node
+async def test_a_summary_with_an_error_converts_to_json(node):
+    async def fail(body: None) -> None:
+        raise covey.Failed("no paper")
+
+    queue = node.bus.queue("q")
+    job = await queue.put()
+    async with queue.work(fail):
+        await asyncio.sleep(1)
+    summary = json.loads(json.dumps(msgspec.to_builtins(await job.info())))
+    assert (summary["state"], summary["error"]) == ("failed", {"code": covey.Failed.code, "message": "no paper"})
 
 
 @on_node

@@ -563,3 +563,19 @@ async def test_a_result_that_cannot_be_stored_fails_its_job(site, result):
     [job] = await site.exchange("a")
     await site.exchange("a", 0, [Outcome(job.id, job.claim, msgspec.Raw(result))])
     assert site.status() == ("failed", 1)
+
+
+@on_site
+async def test_a_new_dispatcher_frees_only_the_id_of_a_done_job_that_is_superseded(site):
+    for version in "AB":
+        await site.put(version, key="k", replace=True)
+        await site.finish()
+    await site.start()
+    with pytest.raises(covey.NoQuorum, match="still reading"):
+        await site.dispatcher.free_id(("q", "A"), "k")
+    await asyncio.sleep(2)
+    assert not await site.dispatcher.free_id(("q", "B"), "k")
+    assert not await site.dispatcher.free_id(("q", "A"), "another key")
+    assert not await site.dispatcher.free_id(("q", "A"), None)
+    assert await site.dispatcher.free_id(("q", "A"), "k")
+    assert site.add_job("q", "A", key="k", replace=True)

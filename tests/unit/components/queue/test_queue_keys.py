@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from covey.components.interfaces.queue import LEASE_SECONDS, Claim, JobError, NewEvent, NewJob, Outcome
 from covey.components.queue import machine as rules
+from covey.components.queue.expiry import KEEP_SECONDS
 from covey.components.queue.findings import check_queues
 from covey.components.queue.job_keys import format_key
 from covey.components.queue.machine import QueueMachine
@@ -155,6 +156,17 @@ def test_a_cancelled_or_removed_job_keeps_its_turn_while_its_worker_has_it(machi
         worker = Worker(machine, "second")
     worker.claims.clear()
     assert worker.take() == ["b"]
+
+
+@pytest.mark.parametrize("outcome", [{}, {"error": ERROR, "final": True, "expires": True}])
+def test_the_last_replacement_of_a_key_is_forgotten_with_its_job(machine, worker, outcome):
+    put_all(machine, "ab", replace=True)
+    worker.take()
+    assert worker.take("b", **outcome) == []
+    queue = machine.table.queues["q"]
+    assert list(queue.last_replacements) == ["k"]
+    pass_time(machine, KEEP_SECONDS)
+    assert queue.last_replacements == {}
 
 
 def test_events_and_puts_share_a_key(machine, worker):
