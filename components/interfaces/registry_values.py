@@ -16,13 +16,13 @@ _BOOLEAN_WORDS = {
 
 
 def convert_value[T](key: str, value: Any, annotation: type[T]) -> T:
-    """Return a key's value as a type; raises Malformed. A string that does not fit is read as what it spells."""
+    """Return a key's value as a type; raises Malformed. One that does not fit is read as what it stands for."""
     subject = f"the value of '{key}'"
     try:
         return models.convert(value, annotation, subject)
     except Malformed as error:
         refusal = error
-    for meaning in _list_meanings(value) if isinstance(value, str) else ():
+    for meaning in _list_meanings(value):
         try:
             return models.convert(meaning, annotation, subject)
         except Malformed as error:
@@ -31,9 +31,12 @@ def convert_value[T](key: str, value: Any, annotation: type[T]) -> T:
     raise refusal
 
 
-def _list_meanings(text: str) -> Iterator[Any]:
-    """Yield the values that a text can stand for: as JSON, and as a word for true or false."""
-    with suppress(*DECODE_ERRORS):
-        yield msgspec.json.decode(text)
-    if (word := text.strip().lower()) in _BOOLEAN_WORDS:
-        yield _BOOLEAN_WORDS[word]
+def _list_meanings(value: Any) -> Iterator[Any]:
+    """Yield what a value can stand for: a text for its JSON, and a word or the numbers 1 and 0 for true or false."""
+    if isinstance(value, int | float) and value in (0, 1):
+        yield bool(value)
+    elif isinstance(value, str):
+        with suppress(*DECODE_ERRORS):
+            yield msgspec.json.decode(value)
+        if (word := value.strip().lower()) in _BOOLEAN_WORDS:
+            yield _BOOLEAN_WORDS[word]

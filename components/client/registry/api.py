@@ -177,6 +177,8 @@ class Registry:
     ) -> RegistryMapping[Any]:
         """Return a read-only mapping of the values under a prefix, by the rest of their keys, for a `with` block.
 
+        The prefix must end with a slash; otherwise this raises UsageError.
+
         Entering it loads the values, and raises like `ls`. It then follows the registry, and a read makes no request.
         During an outage it keeps the last values, and `is_current` is false. Values are converted as by `value_as`.
         One that does not convert is logged, and its key keeps its previous value or stays absent.

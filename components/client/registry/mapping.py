@@ -17,6 +17,9 @@ class MirroredValues[T](Mapping[str, T]):
     def __init__(self, prefix: str, value_type: type[T], timeout: float) -> None:
         if not isinstance(prefix, str):
             raise UsageError(f"a mirror's prefix must be a string, not {prefix!r}", "open one mirror for each prefix")
+        if not prefix.endswith("/"):
+            example = prefix.rstrip("/*") + "/"
+            raise UsageError(f"a mirror's prefix must end with a slash, unlike {prefix!r}", f"pass {example!r}")
         if not (callable(value_type) or type(value_type).__module__ == "typing"):
             raise UsageError(f"{value_type!r} is not a type", "pass the type of the values, such as `bool`")
         self._prefix = prefix

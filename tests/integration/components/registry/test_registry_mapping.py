@@ -119,3 +119,16 @@ async def test_a_misused_mirror_raises_instead_of_being_empty(bus: covey.Connect
         bus.registry.mirror("/app/", False)
     with pytest.raises(covey.UsageError, match="must be a string"):
         bus.registry.mirror(["/app/"])
+    for prefix in ("/app/flags", "/app/flags/*"):
+        with pytest.raises(covey.UsageError, match="must end with a slash") as raised:
+            bus.registry.mirror(prefix)
+        assert raised.value.hint == "pass '/app/flags/'"
+
+
+async def test_the_numbers_one_and_zero_switch_a_flag_and_no_other_does(bus: covey.Connection) -> None:
+    for name, number in {"on": 1, "off": 0, "float": 0.0, "other": 2}.items():
+        await bus.registry.put(f"/app/flags/{name}", number)
+    async with bus.registry.mirror("/app/flags/", bool) as flags:
+        assert {name: repr(flag) for name, flag in flags.items()} == {"on": "True", "off": "False", "float": "False"}
+    entry = await bus.registry.get("/app/flags/off")
+    assert (repr(entry.value_as(bool)), repr(entry.value_as(int | bool))) == ("False", "0")

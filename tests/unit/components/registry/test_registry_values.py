@@ -27,7 +27,7 @@ def test_a_text_is_converted_only_if_it_does_not_fit(text: str, annotation: Any,
     assert repr(RegistryEntry("/app/a", text, 1).value_as(annotation)) == repr(expected)
 
 
-@pytest.mark.parametrize(("value", "annotation"), [("maybe", bool), ("2", bool), ("1.5", int), ("on", int), (1, bool)])
+@pytest.mark.parametrize(("value", "annotation"), [("maybe", bool), ("2", bool), ("1.5", int), ("on", int), (2, bool)])
 def test_any_other_value_is_refused(value: Any, annotation: Any) -> None:
     with pytest.raises(Malformed, match="the value of '/app/a' does not have the expected type"):
         RegistryEntry("/app/a", value, 1).value_as(annotation)
