@@ -57,8 +57,8 @@ log = logging.getLogger(__name__)
 MAX_QUEUED_EVENTS = 10_000
 """Maximum number of queued events per subscription."""
 
-MAX_QUEUED_BYTES = 16 * 1024 * 1024
-"""Maximum queued bytes per subscription. A single message always fits."""
+MAX_QUEUED_BYTES = 48 * 1024 * 1024
+"""Maximum queued bytes per subscription. It is less than a segment, so a full queue leaves the publisher some slots."""
 
 READ_AHEAD_EVENTS, READ_AHEAD_BYTES = 500, 256 * 1024
 """The amounts after which `take_arrived` decodes no further message."""

@@ -48,6 +48,15 @@ async def test_a_burst_of_frames_passes_a_subscriber_that_reads_nothing(
             assert (await anext(events)).sequence == 20
 
 
+async def test_a_recorder_may_fall_eight_frames_behind(bus: covey.Connection) -> None:
+    async with bus.subscribe("cam.a") as events:
+        for number in range(8):
+            await bus.publish("cam.a", bytes([number]) * 6_000_000)
+            await bus.call("bus", "ping")
+        assert events.missed == 0
+        assert [(await anext(events)).body[0] for _ in range(8)] == list(range(8))
+
+
 async def test_waiting_events_keep_their_order_and_content(bus: covey.Connection) -> None:
     async with bus.subscribe("cam.*") as events:
         await bus.publish("cam.a", [0])

@@ -57,6 +57,16 @@ async def test_the_event_of_an_exited_publisher_yields_to_a_newer_one_on_another
     assert events.missed == 0
 
 
+async def test_a_latest_reader_waits_for_a_newer_frame_that_is_still_on_its_way(
+    brokers: Brokers, bus: covey.Connection
+) -> None:
+    frame = os.urandom(1_000_000)
+    await brokers.publish(1, "old")
+    await brokers.publish(2, frame)
+    async with bus.subscribe("job.*", node="all", latest=True) as events:
+        assert (await anext(events)).body == frame
+
+
 @pytest.mark.parametrize("latest", [False, True])
 @pytest.mark.parametrize(("is_other_down", "expected"), [(False, "new"), (True, "old")])
 async def test_a_poll_waits_for_the_other_nodes_but_not_forever(
