@@ -43,7 +43,7 @@ _FULL_BLOCKS_BYTES = CAPACITY_BYTES - FAULT_BYTES - 2 * BLOCK_BYTES
 MAX_STORED_BODY_BYTES = 64 * 1024
 """Largest body that is stored. Of a larger one, only the size is."""
 
-MAX_STORED_LARGE_EVENTS = 4
+MAX_STORED_LARGE_EVENTS = 8
 """A batch of events may have this many times that size, as those in shared memory do."""
 
 MAX_UNSORTED_MESSAGES = 64

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 MAX_ENVELOPE_TEXT_BYTES = 6000
 """Bytes of names, trace ids, request ids and headers in one envelope."""
 
-MAX_SHARED_BATCH_BYTES = 4 * MAX_BATCH_BYTES
+MAX_SHARED_BATCH_BYTES = 8 * MAX_BATCH_BYTES
 """Size at which a batch for shared memory is full. There, the message costs much more than its bytes."""
 
 MAX_VALIDATED_NAMES = 1000

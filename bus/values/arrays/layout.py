@@ -8,6 +8,7 @@ import math
 import re
 import struct
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import accumulate
 from operator import mul
 from typing import Annotated, Any
@@ -69,11 +70,7 @@ class Layout:
         return layout
 
     def _check(self) -> None:
-        if not is_supported(self.dtype):
-            raise ValueError(f"the dtype {self.dtype[:40]!a} is not supported")
-        if math.prod(filter(None, self.shape)) * self._item_bytes > MAX_EXTENT_BYTES:
-            raise ValueError("its shape is too large")
-        expected = math.prod(self.shape) * self._item_bytes
+        expected = _count_bytes(self.dtype, self.shape)
         if len(self.data) != expected:
             raise ValueError(f"{self} needs {expected} bytes, but has {len(self.data)}")
         if self._kind == "U":
@@ -85,10 +82,7 @@ class Layout:
 
     def encode_long_head(self) -> bytes:
         """Return what precedes `data` in the encoded extension, if `data` has at least `MIN_LONG_BYTES`."""
-        size = len(self.data)
-        encode = msgspec.msgpack.encode
-        fields = _ARRAY_OF_3 + encode(self.dtype) + encode(self.shape) + BIN_32 + size.to_bytes(4, "big")
-        return _EXT_32 + (len(fields) + size).to_bytes(4, "big") + bytes([EXTENSION_TYPE]) + fields
+        return _encode_long_head(self.dtype, self.shape, len(self.data))
 
     def __str__(self) -> str:
         return f"{self._dtype_name}{list(self.shape)}"
@@ -99,8 +93,7 @@ class Layout:
 
     @property
     def _item_bytes(self) -> int:
-        size = int(self.dtype[2:].partition("[")[0])
-        return size * _CHARACTER_BYTES if self._kind == "U" else size
+        return _count_item_bytes(self.dtype)
 
     @property
     def _dtype_name(self) -> str:
@@ -135,6 +128,29 @@ class Layout:
 
     def _decode_text(self) -> str:
         return str(self.data, "utf-32-le" if self.dtype[0] == "<" else "utf-32-be")
+
+
+def _count_item_bytes(dtype: str) -> int:
+    size = int(dtype[2:].partition("[")[0])
+    return size * _CHARACTER_BYTES if dtype[1] == "U" else size
+
+
+@lru_cache  # A camera's frames are all alike.
+def _count_bytes(dtype: str, shape: tuple[int, ...]) -> int:
+    """Return the size of an array's bytes; raises ValueError if a message cannot hold such an array."""
+    if not is_supported(dtype):
+        raise ValueError(f"the dtype {dtype[:40]!a} is not supported")
+    item_bytes = _count_item_bytes(dtype)
+    if math.prod(filter(None, shape)) * item_bytes > MAX_EXTENT_BYTES:
+        raise ValueError("its shape is too large")
+    return math.prod(shape) * item_bytes
+
+
+@lru_cache
+def _encode_long_head(dtype: str, shape: tuple[int, ...], size: int) -> bytes:
+    encode = msgspec.msgpack.encode
+    fields = _ARRAY_OF_3 + encode(dtype) + encode(shape) + BIN_32 + size.to_bytes(4, "big")
+    return _EXT_32 + (len(fields) + size).to_bytes(4, "big") + bytes([EXTENSION_TYPE]) + fields
 
 
 def _split_padded[T: (str, bytes)](text: T, width: int, padding: T) -> list[T]:

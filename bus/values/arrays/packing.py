@@ -42,11 +42,12 @@ def pack(value: Any, max_bytes: int) -> object:
 
 def read_layout(array: Any) -> Layout:
     """Return the layout of an array, which is copied only if it is not in C order; raises TypeError."""
-    if not is_supported(array.dtype.str):
+    dtype = array.dtype.str
+    if not is_supported(dtype):
         hint = "convert it with `astype`, or send its `tolist()`"
         raise TypeError(f"an array of the dtype {array.dtype} cannot be sent: {hint}")
     elements = sys.modules["numpy"].asarray(array).ravel()
-    return Layout(array.dtype.str, array.shape, elements.view("u1").data)
+    return Layout(dtype, array.shape, elements.view("u1").data)
 
 
 def find_layout(value: object) -> Layout | None:
@@ -67,7 +68,7 @@ def unpack_extension(code: int, payload: memoryview) -> Any:
         return layout
     if numpy := _import_numpy():
         # The copy is writable and aligned, and does not keep the whole message alive.
-        return numpy.frombuffer(layout.data, layout.dtype).reshape(layout.shape).copy()
+        return numpy.ndarray(layout.shape, layout.dtype, layout.data).copy()
     return layout.to_list() if layout.has_list_form else layout.to_extension()
 
 

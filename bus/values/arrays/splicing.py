@@ -56,6 +56,9 @@ class SplicingEncoder:
         return MIN_LONG_BYTES <= value.nbytes <= self._max_bytes and not is_registered
 
     def _splice(self, value: Any) -> Parts:
+        if self._is_large_array(value):
+            layout = read_layout(value)
+            return [layout.encode_long_head(), layout.data]
         placeholder = os.urandom(PLACEHOLDER_BYTES)
         layouts: list[Layout] = []
 

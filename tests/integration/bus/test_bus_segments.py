@@ -77,8 +77,9 @@ async def publish_all(publisher: Client, numbers: range, size: int = SIZE) -> No
 
 
 async def test_large_events_pass_through_a_few_slots_in_order_with_small_ones(
-    local: LocalBroker, publisher: Client, references: list[Reference]
+    local: LocalBroker, publisher: Client, references: list[Reference], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("covey.bus.rpc.client.MAX_POSTPONED_BYTES", 2 * SIZE)
     await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
     async with local.bus.subscribe("camera") as events:
         for number in range(40):
@@ -218,14 +219,14 @@ async def test_a_burst_of_medium_events_shares_slots_and_reaches_everybody(
 ) -> None:
     await pass_frames(publisher, local.bus, WARM_UP_FRAMES)
     socket = await local.subscriber("camera")
-    bodies = [frame(number, 60_000) for number in range(8)]
+    bodies = [frame(number, 60_000) for number in range(16)]
     async with local.bus.subscribe("camera") as events:
         events.keeps_encoding = keeps_encoding
         for body in bodies:
             await publisher.publish("camera", body)
         assert [(await anext(events)).body for _ in bodies] == bodies
     assert len(references) == 2
-    assert msgspec.msgpack.decode((await socket.recv_multipart())[2]) == bodies[:4]
+    assert msgspec.msgpack.decode((await socket.recv_multipart())[2]) == bodies[:8]
     assert (await anext(local.bus.subscribe("camera"))).body == bodies[-1]
     assert (await local.bus.call("bus", "retained", topic="camera"))[0]["body"] == bodies[-1]
     broker = call_broker(local.bus)
