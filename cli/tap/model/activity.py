@@ -52,6 +52,8 @@ class Activity:
     """The number of covey's own steps that were left out."""
     last_loss_at: float = field(default=0.0, init=False)
     """When the tap last lost messages. The response to an earlier request may have been among them."""
+    incomplete_until: dict[int, float] = field(default_factory=dict, init=False)
+    """The same by node, for losses that no later message has reported yet. It is infinite while a node has no tap."""
 
     def __post_init__(self) -> None:
         self._calls = Calls()
@@ -127,7 +129,7 @@ class Activity:
             self.show(entry)
 
     def _describe_unanswered(self, call: Call) -> Unanswered:
-        if call.request.at <= self.last_loss_at:
+        if call.request.at <= max(self.last_loss_at, self.incomplete_until.get(call.request.node, 0.0)):
             return "answer unseen"
         return "no answer" if call.has_timed_out(self._next_timeout_check) else "waiting"
 

@@ -1,5 +1,6 @@
 """The client's state of a tap on one broker, across reconnections."""
 
+import math
 import operator
 import time
 from dataclasses import dataclass, field
@@ -37,6 +38,10 @@ class BrokerTap:
     last_response_at: float = field(default_factory=time.time)
     counters: TapCounters = field(default_factory=TapCounters)
     earlier_counters: TapCounters = field(default_factory=TapCounters)
+    snapshot_at: float = math.inf
+    """For a tap on the flight recorder, the local time at which it ends, however long it takes to read."""
+    last_loss_at: float = 0.0
+    """The local time at which the broker last reported lost messages."""
 
     @property
     def connected(self) -> bool:
@@ -49,12 +54,18 @@ class BrokerTap:
         return self.counters.dropped + self.counters.fetched - self.received
 
     @property
+    def incomplete_until(self) -> float:
+        """The local time up to which messages of this node may be missing."""
+        return math.inf if self.outage else self.last_loss_at
+
+    @property
     def left_over(self) -> int:
         """The number of matching messages left over when the capture stopped."""
         return self.beyond_count + self.counters.waiting
 
     def take(self, response: TapBatch) -> list[Record]:
         """Update the totals from a response, and return its matching records."""
+        lost_before = self.lost
         self.counters = TapCounters(
             *map(operator.add, astuple(response.counters), astuple(self.earlier_counters), strict=True)
         )
@@ -62,6 +73,8 @@ class BrokerTap:
         # A broker that has just started does not know its node number yet.
         records = [replace(record, node=self.node) for record in response.records]
         self.received += len(records)
+        if self.lost > lost_before:
+            self.last_loss_at = self.last_response_at
         missing = self.counters.fetched - self.received - self.lost_in_transit
         if records and missing > 0:
             self.lost_in_transit += missing

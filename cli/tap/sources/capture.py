@@ -191,6 +191,8 @@ class Capture:
         tap.clock_offset = 0.0 if tap.target is None or abs(offset) <= (after - before) / 2 else offset
         tap.last_response_at = after
         tap.switch_tap(attached.tap)
+        if not self._live:
+            tap.snapshot_at = attached.at - tap.clock_offset
         if attached.periods and attached.reach:
             self.view.report_short_history(self._label(tap), attached.periods)
         elif attached.periods and attached.periods.users < self.arguments["last"]:
@@ -260,6 +262,7 @@ class Capture:
             if len(self.taps) == 1:
                 raise error
             self.view.warn(f"warning: the tap at {self._label(tap)} ended: {error.message}")
+            tap.outage = error
             tap.gone = True
         elif tap.outage is None:
             tap.outage = error
@@ -312,6 +315,7 @@ class Capture:
             for tap in self.taps:
                 if not (tap.counters.waiting or tap.selection.is_holding):
                     self.timeline.add(tap.node, [], time.time() + tap.clock_offset - seconds)
+        self.view.note_losses({tap.node: tap.incomplete_until for tap in self.taps})
         for record in self.timeline.pop_ready():
             if self.view.full:
                 taps[record.node].beyond_count += 1
@@ -319,7 +323,8 @@ class Capture:
                 taps[record.node].reported_lost += record.lost
                 self.view.take(record)
         self.view.report_missed(0)
-        self.view.until(min(self.timeline.until, time.time()))
+        # A call that was open in a snapshot may have been answered since, so time stops at the earliest snapshot.
+        self.view.until(min(self.timeline.until, time.time(), *(tap.snapshot_at for tap in self.taps)))
         if self.view.full:
             self.stop_requested.set()
 

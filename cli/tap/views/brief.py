@@ -64,6 +64,9 @@ class BriefView(View):
         super().report_unrecorded(count, at)
         self.activity.last_loss_at = at
 
+    def note_losses(self, incomplete_until: dict[int, float]) -> None:
+        self.activity.incomplete_until = incomplete_until
+
     def until(self, at: float) -> None:
         self.activity.until(at)
 

@@ -227,6 +227,9 @@ class View:
                 self.warn(f"the flight recorder of {node} started {age} ago, and has nothing older")
         self._start_times.clear()
 
+    def note_losses(self, incomplete_until: dict[int, float]) -> None:
+        """Note, by node, the time up to which messages may be missing."""
+
     def until(self, at: float) -> None:
         """Note that all messages up to `at` have been processed."""
 

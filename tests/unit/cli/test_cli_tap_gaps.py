@@ -93,3 +93,39 @@ def test_a_recording_does_not_wait_for_a_silent_node(bus: Any, covey: Any, tmp_p
     bus.responses["dcm", "node_ls"] = [node_row(1), node_row(2)]
     assert covey("tap", "--node", "all", "--write", str(file)).exit_code == 0
     assert seen == [True]
+
+
+def outcomes(covey: Any, *options: str) -> dict[int, str]:
+    """Return the last outcome of each call in the brief view, by its id."""
+    result = covey("tap", "--brief", "-o", "json", *options)
+    return {line["id"]: line["outcome"] for line in lines(result)[0] if "type" in line}
+
+
+def test_a_call_that_is_open_in_a_snapshot_does_not_time_out_while_that_is_read(bus: Any, covey: Any) -> None:
+    snapshot_at = time.time() - 100
+    FakeTap([record(1, at=snapshot_at - 50, budget=10.0), record(2, at=snapshot_at - 5, budget=10.0)]).put_on(bus)
+    bus.responses["bus", "tap_attach"] = {"tap": 1, "node": 1, "at": snapshot_at}
+    assert outcomes(covey, "--last", "1h") == {1: "no answer", 2: "waiting"}
+
+
+def test_a_response_may_be_among_the_last_messages_that_were_dropped(bus: Any, covey: Any) -> None:
+    FakeTap([record(1, at=time.time() - 50, budget=10.0)], dropped=1).put_on(bus)
+    assert outcomes(covey) == {1: "answer unseen"}
+
+
+def test_only_the_calls_of_a_node_whose_tap_has_failed_are_in_doubt(nodes: Any, bus: Any, covey: Any) -> None:
+    at = time.time() - 50
+
+    def batch(number: int, past: int) -> dict[str, Any]:
+        records = [record(number, node=number, at=at, budget=10.0)]
+        return {"records": records, "counters": {"matched": 1, "fetched": 1, "past": past}, "at": time.time()}
+
+    batches = {1: [batch(1, past=0)], 2: [batch(2, past=5), LINK_DOWN]}
+    nothing = {"records": [], "counters": {"matched": 1, "fetched": 1}, "at": time.time()}
+
+    def fetch(**arguments: Any) -> Any:
+        remaining = batches[bus.options[-1]["node"]]
+        return remaining.pop(0) if remaining else nothing
+
+    bus.responses["bus", "tap_next"] = bus.responses["bus", "tap_detach"] = fetch
+    assert outcomes(covey, "--node", "all", "--last", "1h") == {1: "no answer", 2: "answer unseen"}
