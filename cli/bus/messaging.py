@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from covey.bus.text.node_names import NodeFormatter
 from covey.bus.text.timestamps import format_time
-from covey.cli.core.body_arguments import parse_json, read_body
-from covey.cli.core.command_types import Command, standalone_command
+from covey.cli.core.body_arguments import parse_argument, parse_json, read_body
+from covey.cli.core.command_types import standalone_command
 from covey.cli.core.header_option import header_option, parse_pairs
 from covey.cli.core.node_names import NODE
 from covey.cli.core.options import settings
@@ -20,6 +20,7 @@ from covey.cli.core.output import (
     print_warning,
 )
 from covey.cli.core.session import Session, run_in_session, run_query
+from covey.cli.core.waiting import confirm, yes_option
 from covey.cli.tap.sources.brokers import fetch_names
 from covey.errors import CoveyError, NoService, NoVerb, Timeout, UsageError
 
@@ -33,42 +34,34 @@ DURABLE_TIMEOUT_SECONDS = 30.0
 """The first durable event of a cluster has to wait for the queue component to start."""
 
 
-class _CallCommand(Command):
-    """Explains a missing method, since the tap shows a call as the single word `SERVICE.VERB`."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        try:
-            return super().parse_args(ctx, args)
-        except click.MissingParameter as error:
-            word = ctx.params.get("service")
-            if not isinstance(word, str):
-                raise
-            service, _, verb = word.rpartition(".")
-            if service:
-                hint = f"the service and the method are two words: `covey call {service} {verb}`"
-            else:
-                hint = f"`covey call {word} describe` lists the methods"
-            raise UsageError(error.format_message(), hint) from None
-
-
-@click.command(
+@standalone_command(
     "call",
-    cls=_CallCommand,
     examples=[
         "covey call registry describe",
         "covey call greeter greet name=world times=2 --node any",
         "covey call files read path=/srv/model.bin > model.bin",
         "covey call dcm version --node all",
         "covey call cache flush --label role=web",
+        "covey call --like k3f9 item=coffee",
     ],
 )
-@click.argument("service")
-@click.argument("verb")
+@click.argument("service", required=False, metavar="SERVICE")
+@click.argument("verb", required=False, metavar="VERB")
 @click.argument("pairs", nargs=-1, metavar="[NAME=VALUE]...")
 @click.option("--node", type=NODE, metavar="N", help="Node name or number, `any` or `all` (default: this node).")
 @click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Call the nodes with all these labels.")
 @header_option
-def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labels: tuple[str, ...]) -> int:
+@click.option("--like", "trace", metavar="TRACE_ID", help="Repeat a call from the flight recorder (admin).")
+@yes_option
+def call(
+    service: str | None,
+    verb: str | None,
+    pairs: tuple[str, ...],
+    node: str | None,
+    labels: tuple[str, ...],
+    trace: str | None,
+    yes: bool,
+) -> int:
     """Call a method of a service and print the result.
 
     Each VALUE is passed as JSON if it is valid JSON, and as a string otherwise. To pass digits as a string, quote them:
@@ -80,16 +73,57 @@ def call(service: str, verb: str, pairs: tuple[str, ...], node: str | None, labe
     With --node all or --label, the nodes are called at the same time, and each one's result or error is printed. The
     exit code is then 1 if any node has failed, is down or has not responded by --timeout, and 4 if no node matches.
 
+    --like repeats the call that began a trace of `covey tap`, on the same node and with the same headers. NAME=VALUE
+    changes an argument; a string, bytes or a time keeps its type. Give SERVICE and VERB only to choose another call of
+    the trace. The command shows the call and asks before it sends it, and refuses one that is redacted or truncated.
+
     With -o json, an error has `may_have_run`. It is false only if the method certainly did not start.
     """
     if labels and node not in (None, "all"):
         raise UsageError(f"--label cannot be combined with --node {node}")
-    arguments: dict[str, Any] = {}
-    for name, text in parse_pairs(pairs, "argument").items():
-        try:
-            arguments[name] = parse_json(text)
-        except UsageError:
-            arguments[name] = text
+    if trace is not None:
+        words = [word for word in (service, verb, *pairs) if word is not None]
+        return _call_like(trace, words, node, labels, yes)
+    if service is None:
+        raise click.UsageError("Missing argument 'SERVICE'.")
+    if verb is None:
+        raise _missing_verb_error(service)
+    arguments = {name: parse_argument(text) for name, text in parse_pairs(pairs, "argument").items()}
+    return _send_call(service, verb, arguments, node, labels)
+
+
+def _missing_verb_error(word: str) -> UsageError:
+    """Explain a missing method, since the tap shows a call as the single word `SERVICE.VERB`."""
+    service, _, verb = word.rpartition(".")
+    if service:
+        hint = f"the service and the method are two words: `covey call {service} {verb}`"
+    else:
+        hint = f"`covey call {word} describe` lists the methods"
+    return UsageError("Missing argument 'VERB'.", hint)
+
+
+def _call_like(trace: str, words: list[str], node: str | None, labels: tuple[str, ...], yes: bool) -> int:
+    """Repeat a recorded call. `words` are the changed arguments, which may follow a service and a method."""
+    from covey.bus.rpc.header_context import headers
+
+    from .recorded_call import prepare_call
+
+    if not trace or "=" in trace.partition(":")[0]:
+        raise UsageError("--like requires a trace id", "it ends each line of `covey tap --last 10m`")
+    method = None
+    if words and "=" not in words[0]:
+        if len(words) < 2 or "=" in words[1]:
+            raise UsageError(f"expected NAME=VALUE, or SERVICE and VERB as two words, got {words[0]!r}")
+        method = (words[0], words[1])
+        words = words[2:]
+    target = f"[{', '.join(labels)}]" if labels else node
+    new = prepare_call(trace, method, parse_pairs(tuple(words), "argument"), target)
+    confirm("Send this call?", yes)
+    with headers(new.headers):
+        return _send_call(*new.method, new.arguments, new.node, labels)
+
+
+def _send_call(service: str, verb: str, arguments: dict[str, Any], node: str | None, labels: tuple[str, ...]) -> int:
     if labels or node == "all":
         from covey.cli.core.label_arguments import parse_labels
 

@@ -21,6 +21,14 @@ def parse_json(text: str) -> Any:
         raise UsageError(f"invalid JSON value: {error}", "JSON strings need double quotes") from None
 
 
+def parse_argument(text: str) -> Any:
+    """Return the value of a call's argument: what valid JSON encodes, and otherwise the text."""
+    try:
+        return parse_json(text)
+    except UsageError:
+        return text
+
+
 def _read_input() -> str:
     from covey.bus.codec import MAX_BODY_BYTES
 

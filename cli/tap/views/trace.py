@@ -107,11 +107,7 @@ class TraceView(PairView):
 
     def end(self) -> None:
         work = self._work.select()
-        if self._short_id and len(work.candidates) > 1:
-            latest = sorted(work.candidates.items(), key=lambda item: item[1].at)[-MAX_LISTED_CANDIDATES:]
-            rows = [one_line(f"{format_clock(first.at)}  {first.topic}  --trace '{trace}'") for trace, first in latest]
-            message = f"{len(work.candidates)} traces have the id {self._short_id}"
-            raise UsageError(message, "\n".join(["choose one:", *rows]))
+        refuse_ambiguous_id(self._short_id, work, "--trace")
         self.print_tree(build_trace(work, self.processes))
         self._report_missing_messages(work.records)
         self._report_missing_steps(work)
@@ -213,6 +209,14 @@ class TraceView(PairView):
                 label = f"{name}/{number}@{node}"
             self._lanes[process] = label
         return self._lanes[process]
+
+
+def refuse_ambiguous_id(trace_id: str, work: Selected, option: str) -> None:
+    """Raise UsageError if a short id means several traces. The hint has each full id, after `option`."""
+    if is_short_trace_id(trace_id) and len(work.candidates) > 1:
+        latest = sorted(work.candidates.items(), key=lambda item: item[1].at)[-MAX_LISTED_CANDIDATES:]
+        rows = [one_line(f"{format_clock(first.at)}  {first.topic}  {option} '{trace}'") for trace, first in latest]
+        raise UsageError(f"{len(work.candidates)} traces have the id {trace_id}", "\n".join(["choose one:", *rows]))
 
 
 def build_trace(work: Selected, processes: Processes) -> list[Span]:
