@@ -60,7 +60,7 @@ class RecordedCall:
     @property
     def node(self) -> str:
         """The node that was called, which may be `any`. Without one, a call stays on its caller's node."""
-        return self.request.destination.partition("@")[2] or self.request.source.partition("@")[2]
+        return self.request.destination.partition("@")[2] or str(self.request.node)
 
     @property
     def has_begun_trace(self) -> bool:
@@ -74,7 +74,7 @@ class RecordedCall:
         """Whether repeating either call would send the same request."""
         if (self.method, self.node, self.headers) != (other.method, other.node, other.headers):
             return False
-        return self.request.body == other.request.body
+        return bool(self.request.body == other.request.body)
 
     def read_arguments(self) -> dict[str, Any]:
         """Return the arguments; raises Refused unless they are whole.
@@ -111,13 +111,6 @@ def prepare_call(trace: str, method: Method | None, changes: Mapping[str, str], 
     """
     search = TraceSearch(trace)
     records = run_in_session(search.run, timeout=SEARCH_TIMEOUT_SECONDS)
-    for warning in search.warnings:
-        print_note(warning)
-    if not records:
-        raise NotFound(
-            f"no recent call has the trace id {trace!r}",
-            "it is mistyped, or no longer in a flight recorder; `covey tap --last 10m --node all` shows the ids",
-        )
     calls = list_calls(records, search.processes)
     recorded = choose_call(calls, method)
     new = change_call(recorded, changes, explicit_headers.get())
@@ -126,9 +119,7 @@ def prepare_call(trace: str, method: Method | None, changes: Mapping[str, str], 
     for line in _describe(recorded, new, search.node_names):
         print_note(one_line(line))
     if others := list(dict.fromkeys(" ".join(call.method) for call in calls if call.method != recorded.method)):
-        print_note(
-            one_line(f"the trace also has {format_some(others)}; add SERVICE VERB to repeat one of those")
-        )
+        print_note(one_line(f"the trace also has {format_some(others)}; add SERVICE VERB to repeat one of those"))
     return new
 
 
@@ -154,7 +145,7 @@ def list_calls(records: list[Record], processes: Processes) -> list[RecordedCall
 def choose_call(calls: list[RecordedCall], method: Method | None) -> RecordedCall:
     """Return the call of a method, or else the call that has begun the trace. Raises NotFound or UsageError."""
     if not calls:
-        raise NotFound("the trace has no call by a program", "it has only events, or covey's own steps")
+        raise NotFound("the trace has no call by a program", "it has only events, steps of jobs, or covey's own steps")
     if method is None:
         matches = [call for call in calls if call.has_begun_trace]
         if not matches:

@@ -189,6 +189,7 @@ PIPES = {
         echo("responses: {piped: {log: warning}}"), "covey response define -", "covey response show piped"
     ),
     ("tap play", "file"): Pipe(RECORDING, "covey tap play - --speed 1000x", "has app.recorded <out"),
+    ("tap hist", "file"): Pipe(RECORDING, "covey tap hist -", "covey tap hist recording.pcapng | cmp - out"),
     ("tap read", "file"): Pipe(RECORDING, "covey tap read -", "has app.recorded <out"),
     ("top", "recording"): Pipe(
         RECORDING,
@@ -275,6 +276,13 @@ class Question:
 NO_PROMPT = "--prompt needs a terminal"
 
 QUESTIONS = {
+    "call": Question(
+        '--like "$(cat cause)"',
+        before="""
+            covey call dcm version
+            covey tap --last 1m --topic dcm.version -o json --count 1 | grep -Po 'cause": "\\K[^"]*' >cause
+        """,
+    ),
     "cluster apply": Question("pruned.yaml --prune", before=echo("responses: {}") + " >pruned.yaml"),
     "cluster rollback": Question("1"),
     "cluster undefine": Question("lab --force"),

@@ -14,6 +14,7 @@ covey tap snap incident.pcapng --last 5m --node all
 covey tap read incident.pcapng
 covey tap --kind error --last 5m --node all
 covey tap hist
+covey tap hist incident.pcapng --by max_ms
 rm incident.pcapng
 covey tap snap incident.pcapng --last 1s
 covey tap play incident.pcapng --speed 10x
