@@ -12,6 +12,9 @@ import click
 from covey.cli.core.options import Converter
 from covey.config.fields.quantity_text import parse_seconds
 
+WHOLE_HISTORY_SECONDS = 365 * 86_400.0
+"""A look-back that covers all that a flight recorder holds."""
+
 SHOWN_PRECISION_SECONDS = 0.001
 """Lines show milliseconds, and `--until` includes the line whose time it is given."""
 

@@ -78,9 +78,7 @@ def test_the_call_goes_where_the_recorded_one_was_addressed(destination: str, no
     assert change_call(RecordedCall([replace(ORDER, destination=destination)]), {}, {}).node == node
 
 
-@pytest.mark.parametrize(
-    "body", [None, b"\xc1", *map(msgspec.msgpack.encode, ["<redacted>", {"a": [b"<redacted>"]}])]
-)
+@pytest.mark.parametrize("body", [None, b"\xc1", *map(msgspec.msgpack.encode, ["<redacted>", {"a": [b"<redacted>"]}])])
 def test_a_call_is_refused_if_any_broker_has_no_whole_arguments(body: bytes | None) -> None:
     (call,) = calls(ORDER, replace(ORDER, node=2, body=body))
     with pytest.raises(Refused, match="cannot repeat shop order"):
