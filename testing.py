@@ -35,12 +35,13 @@ from typing import IO, TYPE_CHECKING, Any
 
 import psutil
 
-from .apps.testing import Apps, clear_node, wait_until_idle
+from .apps.app import App
+from .apps.testing import IDLE_TIMEOUT_SECONDS, AppRunner, clear_node, wait_until_idle
 from .bus import virtual_clock
 from .bus.polling import Poll
 from .bus.rpc.typed.interface_check import check_interface
 from .bus.transport.keys import make_keys
-from .components.client.blocking.connection import connect_sync
+from .components.client.blocking.connection import SyncConnection, connect_sync
 from .components.client.cluster_readiness import wait_until_ready
 from .components.client.connection import Connection, connect
 from .components.daemon.process.fork_server import ForkedProcess, ForkServer
@@ -52,6 +53,7 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
+from .components.replay.player import Report, replay_file
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode
@@ -598,6 +600,47 @@ def running_cluster(
             yield cluster
         finally:
             cluster.show()
+
+
+class Apps:
+    """Runs apps in the background of a test. `bus` is a blocking connection to their node."""
+
+    def __init__(self, bus: SyncConnection) -> None:
+        self.bus = bus
+        self._runner = AppRunner(bus.state_directory)
+
+    def start(self, app: App) -> None:
+        """Run an app until the test ends. Return once it is ready, or raise the error of its start."""
+        self.bus.run_async(lambda _: self._runner.start(app))
+
+    def wait_until_idle(self, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
+        """The blocking form of `covey.testing.wait_until_idle`."""
+        self.bus.call("bus", "ping")  # This sends the events that the blocking connection still holds.
+        self.bus.run_async(lambda bus: wait_until_idle(bus, timeout))
+
+    def replay(self, file: str | os.PathLike[str], *, ignore: str | Sequence[str] = ()) -> None:
+        """Replay a recording to the started apps, as `covey tap play --calls` does. `ignore` is its `--ignore`.
+
+        Raises AssertionError with each call whose reply or error differs, and as `wait_until_idle` does. Raises Refused
+        if the recording has nothing that can be replayed to the apps. Skipped calls and events give a RuntimeWarning.
+        """
+        ignored = [ignore] if isinstance(ignore, str) else ignore
+
+        async def replay(bus: Connection) -> Report:
+            return await replay_file(bus, Path(file), lambda _: wait_until_idle(bus), ignored)
+
+        self.wait_until_idle()
+        report = self.bus.run_async(replay)
+        if report.differences:
+            lines = [line for difference in report.differences for line in difference.describe()]
+            raise AssertionError("\n".join([*lines, report.describe()]))
+        if report.skipped or report.events_without_body:
+            warnings.warn(f"{file}: {report.describe()}", RuntimeWarning, stacklevel=2)
+        self.wait_until_idle()
+
+    def stop(self) -> None:
+        """Stop all apps, and raise the error of one that has failed."""
+        self.bus.run_async(lambda _: self._runner.stop())
 
 
 def _short_temp_directory() -> str:

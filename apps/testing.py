@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import covey
 
-from .copy import Copy, running_copies
+from .copy import Copy, State, running_copies
 from .listing import QUEUE_SERVICE, list_jobs
 from .unhandled import UnfitBody
 
@@ -87,28 +87,16 @@ def _make_durability_check(copy: Copy) -> covey.App:
     return app
 
 
-class Apps:
-    """Runs apps in the background of a test. `bus` is a blocking connection to their node."""
+class AppRunner:
+    """Runs apps as tasks, on the node of the state directory `state`."""
 
-    def __init__(self, bus: covey.SyncConnection) -> None:
-        self.bus = bus
+    def __init__(self, state: State) -> None:
+        self._state = state
         self._stop = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self, app: covey.App) -> None:
-        """Run an app until the test ends. Return once it is ready, or raise the error of its start."""
-        self.bus.run_async(lambda _: self._start_with_check(app))
-
-    def wait_until_idle(self, timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
-        """The blocking form of `covey.testing.wait_until_idle`."""
-        self.bus.call("bus", "ping")  # This sends the events that the blocking connection still holds.
-        self.bus.run_async(lambda bus: wait_until_idle(bus, timeout))
-
-    def stop(self) -> None:
-        """Stop all apps, and raise the error of one that has failed."""
-        self.bus.run_async(lambda _: self._stop_all())
-
-    async def _start_with_check(self, app: covey.App) -> None:
+    async def start(self, app: covey.App) -> None:
+        """Start an app, with a check that the events for its queues are durable."""
         await self._start(app)
         copy = next(each for each in reversed(running_copies) if each.name == app.name)
         if any(set(plan.topics) - {"*"} for plan in copy.handlers.queues.values()):
@@ -118,7 +106,7 @@ class Apps:
         ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         async def run() -> None:
-            async with app.running(self.bus.state_directory):
+            async with app.running(self._state):
                 ready.set_result(None)
                 await self._stop.wait()
 
@@ -128,7 +116,8 @@ class Apps:
             task.result()
         self._tasks.append(task)
 
-    async def _stop_all(self) -> None:
+    async def stop(self) -> None:
+        """Stop all apps, and raise the error of one that has failed."""
         self._stop.set()
         outcomes = await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()

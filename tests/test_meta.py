@@ -35,7 +35,7 @@ LAYERS = {
     "testing": 4,
 }
 COMPONENT_PACKAGES = (
-    "system", "interfaces", "records", "policy", "client", "operations",
+    "system", "interfaces", "records", "policy", "client", "operations", "replay",
     "apps", "queue", "registry", "liveness", "groups", "sections", "resources", "dcm", "daemon",
     "management/alerts", "management/declared", "management/cluster_file", "management/diagnostics",
     "management/backups", "management/failover",

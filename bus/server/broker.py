@@ -177,12 +177,15 @@ class Broker:
     def replay(
         self, name: str, topic: str, body: bytes, cause: str = "", headers: dict[str, str] | None = None
     ) -> None:
-        """Publish an event on behalf of a source that is not connected."""
+        """Publish an event on behalf of a source that is not connected. No component gets one of a reserved topic."""
         envelope = self.router.publishing.next_event_envelope(name, topic, cause)
         if headers:
             envelope = msgspec.structs.replace(envelope, headers=(headers,))
         self.capture.store("out", envelope, body)
-        self._outlet.send(self.router.fanout.publish(0, envelope, body))
+        if self.router.directory.is_reserved_topic(topic):
+            self._outlet.send(self.router.fanout.show_to_programs(envelope, body))
+        else:
+            self._outlet.send(self.router.fanout.publish(0, envelope, body))
 
     def announce_taps(self, repeat_if_off: bool = False) -> None:
         """Notify components with direct links whether any tap is attached.

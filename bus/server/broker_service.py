@@ -19,7 +19,7 @@ from covey.bus.rpc.client import Client, connect
 from covey.bus.rpc.services.service import Request, Seconds, verb
 from covey.bus.rpc.timing.deadlines import clamp_wait
 from covey.config.expressions.expression import quote
-from covey.errors import Denied, Malformed, Refused
+from covey.errors import Denied, Malformed, Refused, TooLarge
 
 from .broker import Broker, BrokerSettings
 from .events.fanout import check_topic
@@ -351,12 +351,20 @@ class BrokerService:
         )
 
     @verb(Role.ADMIN)
-    def tap_play(self, *, topic: str, body: bytes, cause: str = "", headers: dict[str, str] | None = None) -> bool:
-        """Publish a recorded event as `replay`. Return False instead if the topic is reserved for components."""
-        if self._broker.router.directory.is_reserved_topic(topic):
+    def tap_play(
+        self, *, topic: str, body: bytes, cause: str = "", headers: dict[str, str] | None = None, source: str = ""
+    ) -> bool:
+        """Publish a recorded event as `replay`. Return False instead if the topic is reserved for components.
+
+        With `source`, publish it under that name. A reserved topic then reaches the node's programs, but no component.
+        """
+        is_reserved = self._broker.router.directory.is_reserved_topic(topic)
+        if is_reserved and not source:
             return False
+        if len(source) > MAX_NAME_LENGTH:
+            raise TooLarge(f"a source of {len(source)} characters, at most {MAX_NAME_LENGTH} are allowed")
         check_headers(headers or {})
-        self._broker.replay("replay", check_topic(topic), body, cause, headers)
+        self._broker.replay(source or "replay", check_topic(topic), body, cause, headers)
         return True
 
     @verb(Role.COMPONENT)

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from covey.bus.capture.record import Record
+from covey.bus.capture.whole_body import find_body_defect
 from covey.bus.codec import decode_body
 from covey.bus.rpc.header_context import explicit_headers
 from covey.bus.streams import PROVIDER_PREFIX, START_SUFFIX
@@ -16,7 +17,7 @@ from covey.bus.text.node_names import NodeFormatter
 from covey.cli.core.body_arguments import parse_argument
 from covey.cli.core.output import print_note, truncate
 from covey.cli.core.session import run_in_session
-from covey.cli.tap.model.payload import find_body_defect, format_plain
+from covey.cli.tap.model.payload import format_plain
 from covey.cli.tap.model.processes import Processes, service_of
 from covey.cli.tap.sources.trace_search import TraceSearch
 from covey.cli.tap.views.view import format_clock, format_headers

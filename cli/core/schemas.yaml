@@ -366,6 +366,8 @@ lines:
   tap.snap: *summary
   tap.play: *message
   tap.play (summary): *summary
+  tap.play --calls: {call: text, trace: text, arguments: any, recorded: &outcome {(reply): any, (error): any},
+    replayed: *outcome, fields: [text]}
 
 # Commands that print only errors.
 silent: [node.start]

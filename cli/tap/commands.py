@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from covey.cli.core.command_types import Command, command_summary, standalone_command
 from covey.cli.core.node_names import NODE
 from covey.cli.core.options import DURATION, GlobalOption, settings
@@ -166,52 +167,85 @@ def _parse_speed(text: str) -> float:
     examples=[
         "covey tap play incident.pcapng --speed 10x",
         "covey tap play incident.pcapng -- python alarms.py",
+        "covey tap play incident.pcapng --calls --import prices.yaml --ignore created_at -- covey run shop:app",
         "covey tap play incident.pcapng -s 'topic =~ \"app.*\"' --into n2",
     ],
 )
 @click.argument("file")
 @click.argument("program", metavar="[-- PROGRAM …]", nargs=-1, type=click.UNPROCESSED)
 @click.option(
-    "-s", "--select", default="", metavar="EXPR", help="Replay only events that match this `covey tap` filter."
+    "-s", "--select", default="", metavar="EXPR", help="Replay only messages that match this `covey tap` filter."
 )
 @click.option(
     "--speed", type=_parse_speed, default="1x", show_default=True, metavar="Nx", help="Playback speed factor."
 )
-@click.option("--from", "node", metavar="NODE", help="Replay the events of this recorded node (default: the first).")
+@click.option(
+    "--from",
+    "node",
+    metavar="NODE",
+    help="Replay what this recorded node saw (default: the first, or with --calls all).",
+)
 @click.option("--into", type=NODE, metavar="NODE", help="Publish the events on this running node.")
-def play(file: str, program: tuple[str, ...], select: str, speed: float, node: str | None, into: str | None) -> int:
-    """Replay the events in a recording with their original order and timing.
+@click.option("--calls", is_flag=True, help="Also repeat the calls to PROGRAM and its jobs, and compare the replies.")
+@click.option("--ignore", multiple=True, metavar="FIELD", help="Do not compare the fields of this name, at any depth.")
+@click.option("--import", "export", metavar="FILE", help="Load this `covey registry export` before PROGRAM starts.")
+def play(
+    file: str,
+    program: tuple[str, ...],
+    select: str,
+    speed: float,
+    node: str | None,
+    into: str | None,
+    calls: bool,
+    ignore: tuple[str, ...],
+    export: str | None,
+) -> int:
+    """Replay a recording to a program, or its events on a node.
 
-    Requests are never replayed. In the final summary, `shown` counts the published events. Use - as FILE to read
-    standard input.
+    PROGRAM runs on a throw-away node, which COVEY_STATE names. Only the node is temporary: the program's own files,
+    databases and network connections are real. It gets the events in their original order and timing, durable ones as
+    such, and then `replay.end`. Once it is idle, it gets SIGTERM, unless it has subscribed to that event. The command
+    returns its exit code.
 
-    By default, events go to a private, temporary bus. PROGRAM is started with COVEY_STATE pointing to that bus, so
-    `covey.connect()` uses it. Playback starts once PROGRAM has subscribed and ends with the event `replay.end`. The
-    command waits for PROGRAM and returns its exit code.
+    --calls also repeats the recorded calls to its services, one at a time, and adds the jobs of its queues. It prints
+    each reply or error that differs, and then exits with 1. There are no pauses unless --speed is given. What the
+    program itself has sent is not repeated, and a call with a redacted or truncated value is skipped and counted.
+    Calls never go to a real node.
 
     --into publishes the events on a running node with the source replay@NODE, and requires the admin role. It skips
     the topics of components, because the cluster would act on them, and fails unless it has skipped only covey's own
     events and published others. A durable event is replayed as a plain one, so it adds no job.
+
+    Without PROGRAM and --into, the events are only printed. Use - as FILE to read standard input.
     """
     if program and into is not None:
         raise click.UsageError("PROGRAM and --into cannot be used together")
+    if not program and (calls or export is not None):
+        raise click.UsageError("--calls and --import need a PROGRAM after --; they never use a running node")
+    if ignore and not calls:
+        raise click.UsageError("--ignore requires --calls")
+    if file == export == "-":
+        raise click.UsageError("standard input can be used only once")
     from .filtering import filters
     from .sources import replay
+    from .sources.recordings import read_messages
 
     for hint in filters.filter_hints(select):
         print_note(f"hint: {hint}")
     select = filters.to_expression(select)
-    stream = Stream(settings(), needs_reader=not program)
-    player = replay.Player(file, (replay.SilentView if program else View)(stream, True), select, speed, node)
+    if program:
+        from .replay.run import play_to_program
+
+        if calls and click.get_current_context().get_parameter_source("speed") is ParameterSource.DEFAULT:
+            speed = math.inf
+        return play_to_program(file, program, select, speed, node, calls=calls, ignored=ignore, export=export)
+    player = replay.Player(read_messages(file), View(Stream(settings()), True), select, speed, node)
     if into is None:
         import asyncio
 
         from covey.cli.core.closed_pipe import until_stdout_closes
 
-        try:
-            return asyncio.run(until_stdout_closes(replay.play_on_private_bus(player, program), settings()))
-        except asyncio.CancelledError:
-            raise KeyboardInterrupt from None  # SIGTERM
+        return asyncio.run(until_stdout_closes(replay.show_events(player), settings()))
 
     async def publish(session: Session) -> int:
         await replay.play_on_node(session, into, player)

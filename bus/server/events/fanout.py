@@ -24,6 +24,7 @@ from covey.bus.messages import (
     Envelope,
     Kind,
     Pull,
+    Role,
     Subscribe,
     Tally,
     matching_patterns,
@@ -270,6 +271,12 @@ class Fanout:
         if outputs:
             self.counters["events_delivered"] += envelope.count * len(outputs)
         return outputs
+
+    def show_to_programs(self, envelope: Envelope, body: Any) -> list[Output]:
+        """Return an event's deliveries to the local subscribers that are no components. It is not retained."""
+        clients = [each for each in self.subscribers(0, envelope.topic) if isinstance(each, LocalClient)]
+        outputs = [self._make_output(client, envelope, body) for client in clients if client.role < Role.COMPONENT]
+        return [output for output in outputs if output]
 
     def pull(self, client: LocalClient, pull: Pull) -> tuple[list[Output], str]:
         """Return the held event that a reader asks for, if there is one, and the `turn` for the echo."""

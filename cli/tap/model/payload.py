@@ -5,14 +5,13 @@ Responses often omit the class, so it is remembered from the request.
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from covey.bus.text.control_characters import one_line
 from covey.bus.text.display_units import format_quantity
 from covey.bus.text.node_names import NodeFormatter, node_in_address
 from covey.cli.core.output import binary_field, format_cell, to_plain
 from covey.config.expressions.expression import quote
-from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import Malformed
 
 from .open_requests import request_key
@@ -218,20 +217,6 @@ def decode_payload(record: Record) -> Any:
     from covey.bus.values.arrays.packing import decode_as_layouts
 
     return _decode_nested(codec.decode_body(bytes(record.body or b""), record.compressed, decode_as_layouts))
-
-
-def find_body_defect(record: Record) -> Literal["truncated", "redacted", "malformed"] | None:
-    """Return why a message's captured body is not the one that was sent, or None if it is whole."""
-    from covey.bus import codec
-
-    if record.body is None:
-        return "truncated"
-    try:
-        data = bytes(codec.unpack_body(bytes(record.body), record.compressed))
-        codec.check_body(data)
-    except Malformed:
-        return "malformed"
-    return "redacted" if REDACTED.encode() in data else None
 
 
 def format_plain(value: Any) -> str:

@@ -1,23 +1,18 @@
-"""`covey tap play`: replay recorded events on a private bus or a running node.
+"""`covey tap play`: selects the recorded events, and replays them on a running node.
 
-Requests are never replayed, since that would repeat their side effects. Component events are replayed only on a private
-bus, since a real node would act on them.
+No request is replayed there, since that would repeat its side effects, and no event of a component, since the node
+would act on it.
 """
 
 import asyncio
-import os
-import signal
-import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 import msgspec
-from covey.bus.capture.capture_file import STATE_TOPIC
+from covey.bus.capture.capture_file import STATE_TOPIC, RecordedMessage
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body, unpack_body
 from covey.bus.messages import NodeInfo
-from covey.bus.server.broker import Broker, BrokerSettings
-from covey.bus.server.broker_service import run_broker
 from covey.bus.text.node_names import format_node
 from covey.cli.core.output import print_note
 from covey.cli.core.session import Session
@@ -27,40 +22,24 @@ from covey.components.client.built_in import BUILT_IN
 from covey.components.operations.node_numbers import node_number
 from covey.errors import InvalidFile, NotFound, Refused
 
-from .recordings import read_messages
 from .selection import RecordedTap
 
 Publish = Callable[[Record, bytes], Awaitable[bool]]
 """Publishes an event, given with its uncompressed body; returns False if it is not allowed."""
 
-SETTLE_SECONDS = 0.3
-"""Playback starts once the program's subscriptions are unchanged for this many seconds."""
-
-END_TOPIC = "replay.end"
-"""The final event. Its body, `{events}`, is the number of events replayed."""
-
-
-class SilentView(View):
-    """Counts events without printing them, leaving standard output to the subscriber program."""
-
-    def print(self, line: dict[str, Any], text: str) -> None:
-        pass
-
-    def end(self) -> None:
-        print_note(self.summary.text("published"))
-
 
 class Player:
     """Replays one node's events that match `filter`, at `speed` times the original rate."""
 
-    def __init__(self, file: str, view: View, filter: str, speed: float, node: str | None) -> None:
-        """Open the recording and select a node (None: the first); raises InvalidFile or NotFound."""
-        self.reads_standard_input = file == "-"
+    def __init__(
+        self, messages: Iterator[RecordedMessage], view: View, filter: str, speed: float, node: str | None
+    ) -> None:
+        """Select a node (None: the first); raises InvalidFile or NotFound."""
         self.unrecorded_count = 0
         """The events that were skipped because the recording lacks their bodies."""
         self._view = view
         self._speed = speed
-        self._messages = read_messages(file)
+        self._messages = messages
         self.node = self._find_node(node)
         sources = f'(source =~ "*@{self.node.number}" || source =~ "*@0")'  # A node is 0 until it is defined.
         clauses = ['kind == "event"', sources, *([f"({filter})"] if filter else [])]
@@ -85,7 +64,8 @@ class Player:
             f"recorded nodes: {', '.join(dict.fromkeys(recorded_nodes)) or 'none'}",
         )
 
-    def _events(self) -> Iterator[Record]:
+    def events(self) -> Iterator[Record]:
+        """Yield the selected events."""
         for recorded in self._messages:
             if recorded.is_metadata:
                 self._view.load_metadata(recorded.message)
@@ -99,7 +79,7 @@ class Player:
         origin: float | None = None
         count = 0
         try:
-            for record in self._events():
+            for record in self.events():
                 due = record.at / self._speed
                 origin = now() - due if origin is None else origin
                 await asyncio.sleep(max(origin + due - now(), 0.0))
@@ -146,57 +126,25 @@ async def play_on_node(session: Session, node: str, player: Player) -> None:
         raise Refused(f"skipped {count} without a recorded body", "`covey tap --write FILE` records large bodies too")
 
 
-async def play_on_private_bus(player: Player, command: Sequence[str]) -> int:
-    """Replay the events on a private bus, running `command` if given; return its exit code."""
-    playing = asyncio.current_task()
-    assert playing is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, playing.cancel)  # The program must not outlive us.
-    with tempfile.TemporaryDirectory(prefix="covey-play-") as directory:
-        async with run_broker(BrokerSettings(f"{directory}/run")) as (broker, _):
-            broker.configure(player.node, {})
+async def show_events(player: Player) -> int:
+    """Print the events on schedule, without publishing them anywhere."""
 
-            async def publish(event: Record, body: bytes) -> bool:
-                name = event.source.rpartition("@")[0]
-                broker.replay(name, event.topic, body, event.cause, event.headers)
-                return True
+    async def accept(event: Record, body: bytes) -> bool:
+        return True
 
-            if not command:
-                await player.play(publish)
-                return 0
-            return await _play_to_program(command, directory, broker, player, publish)
+    await player.play(accept)
+    return 0
 
 
-async def _play_to_program(
-    command: Sequence[str], directory: str, broker: Broker, player: Player, publish: Publish
-) -> int:
-    async def play() -> None:
-        await _wait_for_subscriber(broker)
-        count = await player.play(publish)
-        broker.replay("replay", END_TOPIC, msgspec.msgpack.encode({"events": count}))
-
-    stdin = asyncio.subprocess.DEVNULL if player.reads_standard_input else None  # It would consume the recording.
-    program = await asyncio.create_subprocess_exec(*command, stdin=stdin, env={**os.environ, "COVEY_STATE": directory})
-    playing, exited = asyncio.create_task(play()), asyncio.create_task(program.wait())
-    try:
-        await asyncio.wait({playing, exited}, return_when=asyncio.FIRST_COMPLETED)
-        if playing.done():
-            playing.result()
-            print_note(f"replay finished; waiting for {command[0]} to exit")
-        code = await exited
-        return code if code >= 0 else 128 - code
-    finally:
-        playing.cancel()
-        if program.returncode is None:
-            program.terminate()
-        await asyncio.gather(playing, exited, return_exceptions=True)
-
-
-async def _wait_for_subscriber(broker: Broker) -> None:
-    """Wait until there is a subscriber and its subscriptions have settled."""
-    before: list[set[tuple[int, str]]] = []
-    while True:
-        now = [set(client.subscriptions) for client in broker.router.clients.values() if client.subscriptions]
-        if (now or broker.taps or broker.local.plain_subscribers) and now == before:
-            return
-        before = now
-        await asyncio.sleep(SETTLE_SECONDS)
+def select_messages(messages: Iterable[RecordedMessage], view: View, filter: str, node: int | None) -> list[Record]:
+    """Return the messages that match `filter`, as one node or as all have seen them."""
+    taps: defaultdict[int, RecordedTap] = defaultdict(lambda: RecordedTap({"filter": filter, "payload": True}, view))
+    selected = []
+    for recorded in messages:
+        if recorded.is_metadata:
+            view.load_metadata(recorded.message)
+        elif node in (None, recorded.message.node):
+            selected += taps[recorded.message.node].take(recorded.message)
+    for tap in taps.values():
+        selected += tap.selection.select([], float("inf"))
+    return selected

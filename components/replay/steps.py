@@ -1,0 +1,230 @@
+"""Turns a recording into the steps of a replay: events, jobs and calls."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+from covey.bus.capture.capture_file import RecordedMessage
+from covey.bus.capture.record import Record
+from covey.bus.capture.whole_body import find_body_defect
+from covey.bus.messages import FIRST_RECEIPT_ID
+from covey.bus.streams import is_stream
+from covey.components.interfaces.queue import DURABLE_HEADER, SERVICE, NewEvent, NewJob
+from covey.config.secrets.known_secrets import REDACTED
+from covey.errors import Denied, Overloaded
+
+from .outcomes import read_error
+from .senders import Program, Senders, is_from_covey, read_body, service_of
+
+_FOLLOWED_TOPICS = ("bus.", "groups.", "registry.", f"{SERVICE}.")
+"""The client library follows its node's state with these events, so those of another node would mislead it."""
+
+_LIBRARY_METHODS = ("ping", "describe")
+"""The client library answers these for every service, so they do not test the program."""
+
+_PUT_TOPICS = ("registry.add_job", f"{SERVICE}.put")
+_PUT_ALL_TOPIC = f"{SERVICE}.put_all"
+
+
+@dataclass(frozen=True)
+class EventStep:
+    """An event. `stored` has the id and the key of a durable one, if the call that stored it was recorded."""
+
+    record: Record
+    stored: NewEvent | None = None
+
+
+@dataclass(frozen=True)
+class JobStep:
+    """A job that the request `record` has added."""
+
+    record: Record
+    job: NewJob
+
+
+@dataclass(frozen=True)
+class CallStep:
+    """A call. A one-way request has no `response`."""
+
+    record: Record
+    response: Record | None
+
+
+Step = EventStep | JobStep | CallStep
+
+
+@dataclass
+class Plan:
+    """The steps of a replay, and the counts of what it leaves out. `skipped` counts calls and jobs by the reason."""
+
+    steps: list[Step] = field(default_factory=list)
+    skipped: Counter[str] = field(default_factory=Counter)
+    events_without_body: int = 0
+
+
+class _NewJobs(msgspec.Struct):
+    jobs: list[NewJob]
+
+
+class _NewEvents(msgspec.Struct):
+    events: list[NewEvent]
+
+
+def _key(record: Record) -> tuple[int, str, int, float]:
+    return record.node, record.source, record.id, record.at
+
+
+def _node_of(address: str) -> str:
+    return address.rpartition("@")[2]
+
+
+def _expects_response(request: Record) -> bool:
+    return 0 < request.id < FIRST_RECEIPT_ID
+
+
+class Recording:
+    """All messages of a recording, which may have been made on several nodes."""
+
+    def __init__(self, records: Iterable[Record]) -> None:
+        self.records = sorted(records, key=lambda record: record.at)
+        self._responses: dict[tuple[int, str, int, float], Record] = {}  # By the request's key.
+        requests: dict[tuple[int, str, int], Record] = {}
+        for record in self.records:
+            if record.kind == "request":
+                requests[record.node, record.source, record.id] = record
+            elif request := requests.pop((record.node, record.destination, record.id), None):
+                self._responses[_key(request)] = record
+
+    @classmethod
+    def from_messages(cls, messages: Iterable[RecordedMessage]) -> Recording:
+        """Return the recording of a file's messages."""
+        return cls(record for each in messages if not each.is_metadata for record in each.message.records)
+
+    @property
+    def called_services(self) -> set[str]:
+        """The services to which it has a request."""
+        return {service_of(record) for record in self.records if record.kind == "request"}
+
+    @property
+    def durable_topics(self) -> set[str]:
+        """The topics of its durable events."""
+        return {record.topic for record in self.records if record.kind == "event" and DURABLE_HEADER in record.headers}
+
+    def plan(self, selected: Iterable[Record], program: Program | None) -> Plan:
+        """Plan the replay of the `selected` messages: what others have sent to `program`, or without it all events."""
+        plan = Plan()
+        senders = Senders(self.records, program) if program else None
+        stored = self._list_stored_events()
+        for record in self._without_copies(selected):
+            if senders and senders.is_from_program(record):
+                continue
+            steps: list[Step] = []
+            if record.kind == "event" and _is_replayable(record, program):
+                candidates = stored.get((record.source, record.topic), [])
+                steps = [EventStep(record, _take_stored_event(candidates, record))]
+            elif program and record.kind == "request":
+                steps = self._read_request(record, program)
+            for step in steps:
+                _add_step(plan, step)
+        return plan
+
+    def _without_copies(self, selected: Iterable[Record]) -> Iterator[Record]:
+        """Yield each message once, although several brokers may have seen it. The sender's own broker counts."""
+        records = sorted(selected, key=lambda record: record.at)
+        recorded_nodes = {str(record.node) for record in records}
+        witnesses: dict[tuple[str, str, int], int] = {}
+        for record in records:
+            origin = _node_of(record.source)
+            if origin in recorded_nodes and origin != str(record.node):
+                continue
+            key = record.source, record.topic, record.id if _expects_response(record) else 0
+            if record.retained and key in witnesses:
+                continue
+            if witnesses.setdefault(key, record.node) == record.node:
+                yield record
+
+    def _list_stored_events(self) -> dict[tuple[str, str], list[tuple[float, NewEvent]]]:
+        """Return the durable events that were stored, with their times, by publisher and topic, the newest first."""
+        stored: dict[tuple[str, str], list[tuple[float, NewEvent]]] = {}
+        for record in self._without_copies(
+            each for each in self.records if each.topic.startswith(f"{SERVICE}.publish")
+        ):
+            response = self._responses.get(_key(record))
+            if record.kind != "request" or response is None or response.kind != "reply":
+                continue
+            batch = read_body(record, _NewEvents)
+            for event in filter(None, batch.events if batch else [read_body(record, NewEvent)]):
+                stored.setdefault((record.source, event.topic), []).append((record.at, event))
+        return {key: events[::-1] for key, events in stored.items()}
+
+    def _read_request(self, request: Record, program: Program) -> list[Step]:
+        response = self._responses.get(_key(request))
+        service = service_of(request)
+        if service in program.services:
+            if request.topic.removeprefix(f"{service}.") in _LIBRARY_METHODS:
+                return []
+            return [CallStep(request, response if _expects_response(request) else None)]
+        if is_from_covey(request) or (response and response.kind == "error"):
+            return []
+        jobs: list[NewJob | None] = []
+        if request.topic in _PUT_TOPICS:
+            jobs = [read_body(request, NewJob)]
+        elif request.topic == _PUT_ALL_TOPIC and (batch := read_body(request, _NewJobs)):
+            jobs = [*batch.jobs]
+        return [JobStep(request, job) for job in jobs if job and job.queue in program.queues]
+
+
+def _is_replayable(event: Record, program: Program | None) -> bool:
+    """Whether an event is replayed. With calls, none of covey's own is, as the new node has its own state."""
+    if program:
+        return not is_from_covey(event)
+    return not event.topic.startswith(_FOLLOWED_TOPICS)
+
+
+def _take_stored_event(candidates: list[tuple[float, NewEvent]], record: Record) -> NewEvent | None:
+    """Remove and return the stored event of which `record` is the plain copy."""
+    if DURABLE_HEADER not in record.headers:
+        return None
+    body = read_body(record, msgspec.Raw)
+    for index in reversed(range(len(candidates))):
+        at, event = candidates[index]
+        if at > record.at:
+            break
+        if event.body == body:
+            del candidates[index]
+            return event
+    return None
+
+
+def _add_step(plan: Plan, step: Step) -> None:
+    if isinstance(step, EventStep):
+        if step.record.body is None:
+            plan.events_without_body += 1
+        else:
+            plan.steps.append(step)
+    elif reason := _find_skip_reason(step):
+        plan.skipped[reason] += 1
+    else:
+        plan.steps.append(step)
+
+
+def _find_skip_reason(step: JobStep | CallStep) -> str | None:
+    """Return why a job or a call cannot be repeated or compared, if there is a reason."""
+    request = step.record
+    if defect := find_body_defect(request):
+        return defect
+    if any(REDACTED in value for value in request.headers.values()):
+        return "redacted"
+    if isinstance(step, JobStep) or not _expects_response(request):
+        return None
+    if is_stream(request.topic):
+        return "streamed"
+    if step.response is None or is_from_covey(step.response):
+        return "unanswered"
+    if defect := find_body_defect(step.response):
+        return defect
+    error = read_error(step.response)
+    if error and error.may_have_run is False and error.code in (Denied.code, Overloaded.code):
+        return "refused"  # That was due to the caller's role or the load, which a replay does not have.
+    return None

@@ -1,0 +1,186 @@
+"""A recording is replayed to the program that it has recorded, by `covey tap play` and by the fixture `apps`."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import covey
+import psutil
+import pytest
+from covey.apps.testing import clear_node
+from covey.testing import Apps, _node_of_apps, apps, run_covey, running_cluster  # noqa: F401
+from pydantic import SecretStr
+
+from tests.support.waiting import block_until
+
+pytestmark = pytest.mark.xdist_group("replay")
+
+EXAMPLE = Path(__file__).parents[2] / "examples/webapp"
+COVEY = [sys.executable, "-P", "-m", "covey.cli"]
+SHOP = [*COVEY, "run", "shop:app"]
+PLAY = [*COVEY, "tap", "play", "shop.pcapng"]
+
+
+def order(id: str, item: str) -> dict[str, str]:
+    return {"id": id, "item": item, "email": "ada@example.org"}
+
+
+@pytest.fixture(scope="module")
+def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the shop example, its prices, and a recording of three calls and another program's order."""
+    directory = tmp_path_factory.mktemp("recorded")
+    for name in ("shop.py", "orders.py"):
+        shutil.copy(EXAMPLE / name, directory)
+    with running_cluster() as cluster, covey.connect_sync(cluster[1].state) as bus:
+        node = cluster[1]
+        for item, price in (("pear", 1), ("apple", 40), ("pear", 55)):
+            bus.registry.put(f"/app/shop/prices/{item}", price)
+        with subprocess.Popen(SHOP, cwd=directory, env=node.environment) as shop:
+            try:
+                bus.wait_for_service("shop", timeout=60)
+                assert bus.call("shop", "place", order=order("a1", "apple")) == 40
+                with pytest.raises(covey.KeyNotFound):
+                    bus.call("shop", "place", order=order("a2", "plum"))
+                assert bus.call("shop", "place", order=order("a3", "pear")) == 55
+                bus.publish("order.placed", order("b1", "pear"), durable=True)
+                block_until(lambda: count_receipts(directory) == 3, "the receipts")
+            finally:
+                shop.terminate()
+        assert node.covey("tap", "snap", str(directory / "shop.pcapng")).code == 0
+        assert node.covey("registry", "export", str(directory / "prices.yaml")).code == 0
+    shutil.rmtree(directory / "outbox")
+    return directory
+
+
+@pytest.fixture
+def directory(recorded: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A copy of `recorded` as the working directory. No file and no process of a replay may remain."""
+    shutil.copytree(recorded, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
+        monkeypatch.setenv("TMPDIR", temporary)
+        monkeypatch.setenv("COVEY_STATE", str(tmp_path / "no-such-node"))
+        yield tmp_path
+        assert not list(Path(temporary).iterdir())
+        processes = psutil.process_iter(["cwd"])
+        assert not [each for each in processes if each.info["cwd"] == str(tmp_path) and each.pid != os.getpid()]
+
+
+def count_receipts(directory: Path) -> int:
+    return len(list(directory.glob("outbox/new/*")))
+
+
+def play(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*PLAY, *words], capture_output=True, text=True, timeout=100, check=False)
+
+
+def replay_shop() -> subprocess.CompletedProcess[str]:
+    return play("--calls", "--import", "prices.yaml", "--", *SHOP)
+
+
+@pytest.mark.extended
+def test_the_shop_replays_twice_without_a_difference_and_a_change_is_named(directory: Path) -> None:
+    for run in (1, 2):
+        result = replay_shop()
+        assert (result.returncode, result.stdout) == (0, ""), result.stderr
+        assert "calls: 3 repeated, 0 different, 0 skipped; jobs: 0; events: 1" in result.stderr
+        assert count_receipts(directory) == 3 * run
+    shop = directory / "shop.py"
+    shop.write_text(shop.read_text().replace("return price.value_as(int)", "return min(price.value_as(int), 50)"))
+    result = replay_shop()
+    assert result.returncode == 1, result.stderr
+    (difference,) = map(json.loads, result.stdout.splitlines())
+    assert (difference["call"], difference["arguments"]) == ("shop.place", {"order": order("a3", "pear")})
+    assert (difference["recorded"], difference["replayed"]) == ({"reply": 55}, {"reply": 50})
+
+
+@pytest.mark.extended
+def test_without_calls_an_app_gets_all_durable_events_and_is_stopped(directory: Path) -> None:
+    result = play("--speed", "100x", "--", *SHOP)
+    assert (result.returncode, count_receipts(directory)) == (0, 3), result.stderr
+
+
+@pytest.mark.extended
+def test_a_program_that_crashes_is_reported(directory: Path) -> None:
+    result = play("--calls", "--", "sh", "-c", "sleep 600 & exit 3")
+    assert result.returncode == 1
+    assert "sh exited with code 3 before the end of the replay" in result.stdout + result.stderr
+
+
+@pytest.mark.extended
+def test_an_interrupted_replay_leaves_nothing_behind(directory: Path) -> None:
+    with subprocess.Popen([*PLAY, "--", "sh", "-c", "sleep 600 & touch started; wait"]) as tap:
+        try:
+            block_until((directory / "started").exists, "the program's start")
+        finally:
+            tap.send_signal(signal.SIGINT)
+    assert tap.returncode == 130
+
+
+VISITOR = """
+import covey
+with covey.connect_sync() as bus:
+    bus.call("desk", "greet", name="ada")
+    bus.call("desk", "log_in", password="s3cret")
+    bus.queue("letters").put("direct")
+    bus.publish("desk.written", "outside")
+"""
+
+
+def make_desk(greeting: str, seen: list[Any]) -> covey.App:
+    """Return an app that sends a call, an event and a job to itself, from several connections."""
+    app = covey.App("desk")
+
+    @app.method
+    def greet(name: str, bus: covey.SyncConnection) -> dict[str, Any]:
+        bus.queue("letters").put(bus.call("desk", "shout", text=name))
+        return {"text": f"{greeting} {name}", "more": [{"id": os.urandom(8).hex()}]}
+
+    @app.method
+    async def shout(text: str) -> str:
+        seen.append(("shout", text))
+        return text.upper()
+
+    @app.method
+    async def log_in(password: SecretStr) -> None:
+        seen.append(("log_in",))
+
+    @app.job("letters")
+    async def write(text: str, bus: covey.Connection) -> None:
+        seen.append(("job", text))
+        await bus.publish("desk.written", text)
+
+    @app.event("desk.written")
+    async def note(text: str) -> None:
+        seen.append(("event", text))
+
+    return app
+
+
+def test_the_fixture_repeats_what_others_have_sent_and_names_a_difference(apps: Apps, tmp_path: Path) -> None:  # noqa: F811
+    file = tmp_path / "desk.pcapng"
+    recorded: list[Any] = []
+    apps.start(make_desk("Hello", recorded))
+    subprocess.run([sys.executable, "-c", VISITOR], check=True)
+    apps.wait_until_idle()
+    apps.stop()
+    assert run_covey(["tap", "snap", str(file)], os.environ).code == 0
+    clear_node(apps.bus)
+
+    replayed: list[Any] = []
+    apps.start(make_desk("Hello", replayed))
+    with pytest.warns(RuntimeWarning, match=r"1 repeated, 0 different, 1 skipped \(1 redacted\); jobs: 1; events: 1"):
+        apps.replay(file, ignore="id")
+    assert sorted([*replayed, ("log_in",)]) == sorted(recorded)
+    apps.stop()
+
+    apps.start(make_desk("Bye", []))
+    with pytest.raises(AssertionError, match=r'(?s)desk.greet differs in reply.text\n.*"ada".*Hello ada.*Bye ada'):
+        apps.replay(file, ignore="id")
