@@ -113,12 +113,13 @@ def start_application(stack: ExitStack, python: str) -> Measurements:
 
 
 def start_queue(stack: ExitStack, python: str) -> Measurements:
-    """The rows of queues.py, through a follower."""
+    """The rows of queues.py, through a follower. Each round of `completed` runs the jobs of a round of `added`."""
     cluster = start_cluster(stack, 3, python=python)
     primary = cluster[1].call("registry", "status")["primary"]
     follower = next(node for node in cluster if node.number != primary)
     client = start_worker(stack, "workers.queue_client", "client", {"state": str(follower.state), "python": python})
     client.request(do="added", seconds=0.1)  # The first put starts the queue's component.
+    client.request(do="completed", seconds=0.1)
     return {row: partial(client.request, do=row) for row in ("added", "completed")}
 
 
@@ -207,6 +208,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="rounds per row after each start (default 4)")
     parser.add_argument("--seconds", type=float, default=0.4, help="duration of each measurement (default 0.4)")
     options = parser.parse_args()
+    if "completed" in options.rows and "added" not in options.rows:
+        parser.error("the row completed needs the row added, whose jobs it runs")
     print(LINE_FORMAT.format("median", "this", "other", "ratio (min-max)", "CPU ratio"))
     for part in options.only:
         for row, results in measure_part(part, options).items():

@@ -61,9 +61,9 @@ class Covey:
 
 
 class CoveyClient:
-    def __init__(self, bus: covey.Connection) -> None:
+    def __init__(self, bus: covey.Connection, queue: str = QUEUE) -> None:
         self._bus = bus
-        self._queue = bus.queue(QUEUE)
+        self._queue = bus.queue(queue)
 
     async def add(self, count: int) -> None:
         await repeat_concurrently(lambda: self._queue.put(make_body()), count)
