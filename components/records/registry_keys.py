@@ -166,29 +166,29 @@ def _check_text(text: str, noun: str) -> None:
 
 def _to_json(key: str, value: object, depth: int) -> object:
     """Return a value in JSON's types; raises `BadArguments`. A typed read reverses each conversion."""
-    if value is None or isinstance(value, (bool, int, str)):
-        return value
+    if isinstance(value, dict) and depth:
+        return _to_json_object(key, value, depth)
     if isinstance(value, float):
         if math.isfinite(value):
             return value
         raise BadArguments(
             f"the value of {_quote(key)} contains {value}, which is not valid JSON", "use null or a string"
         )
+    if value is None or isinstance(value, (bool, int, str)):
+        return value
     if isinstance(value, datetime):
         return msgspec.to_builtins(value)
     if depth == 0:
         raise BadArguments(f"the value of {_quote(key)} is nested more than {MAX_VALUE_DEPTH} levels deep")
     if isinstance(value, (list, tuple)):
         return [each if type(each) in _SCALARS else _to_json(key, each, depth - 1) for each in value]
-    if isinstance(value, dict):
-        return _to_json_object(key, value, depth)
     raise BadArguments(f"the value of {_quote(key)} contains type {type(value).__name__}: only JSON values are stored")
 
 
 def _to_json_object(key: str, mapping: dict[Any, object], depth: int) -> dict[str, object]:
     members: dict[str, object] = {}
     for name, element in mapping.items():
-        text = name if isinstance(name, str) else _to_json_name(key, name)
+        text = name if type(name) is str else _to_json_name(key, name)
         if text in members:
             raise BadArguments(f"the value of {_quote(key)} has two object keys that are both stored as {_quote(text)}")
         members[text] = element if type(element) in _SCALARS else _to_json(key, element, depth - 1)
@@ -196,6 +196,8 @@ def _to_json_object(key: str, mapping: dict[Any, object], depth: int) -> dict[st
 
 
 def _to_json_name(key: str, name: object) -> str:
+    if isinstance(name, str):
+        return name
     if isinstance(name, bool) or not isinstance(name, (int, float, datetime)):  # No typed read converts a boolean key.
         message = f"the value of {_quote(key)} has an object key of type {type(name).__name__}"
         raise BadArguments(message, "use strings, numbers or times as keys")

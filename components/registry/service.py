@@ -377,15 +377,19 @@ class RegistryService:
     async def _write_jobs(self, requests: Requests[NewJob], transactions: dict[int, messages.AddJob]) -> list[Any]:
         if not transactions:
             return []
-        calls = [requests.request(position) for position in transactions]
-        batch = self._engine.write_batch(list(transactions.values()), calls.__getitem__)
+        positions = list(transactions)
+
+        def request_at(index: int) -> Request:
+            return requests.request(positions[index])
+
+        batch = self._engine.write_batch(list(transactions.values()), request_at)
         if batch is not None:
             return list(await batch)
         if len(transactions) > 1 and count_body_bytes(requests.arguments) <= MAX_FORWARDED_BATCH_BYTES:
-            results = await self._engine.forward_jobs(list(transactions.values()), calls.__getitem__)
+            results = await self._engine.forward_jobs(list(transactions.values()), request_at)
             if results is not None:
                 return results
-        pairs = zip(transactions.values(), calls, strict=True)
+        pairs = zip(transactions.values(), map(requests.request, positions), strict=True)
         return await _gather_results([partial(self._engine.execute, *pair) for pair in pairs])
 
     @verb(Role.COMPONENT, routine="never")

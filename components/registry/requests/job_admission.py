@@ -82,8 +82,11 @@ class JobAdmission:
 
     def _check_bytes(self, shares: list[Share], limit: int, queue: str, size: int, allowance: float) -> None:
         """Raise QueueFull unless a job fits beside what `shares` count, in `limit` and in its entry's part."""
-        own = sum(share.by_queue.get(queue, 0) for share in shares)
-        expected = Share(limit, sum(share.total for share in shares), {queue: own})
+        total = own = 0
+        for share in shares:
+            total += share.total
+            own += share.by_queue.get(queue, 0)
+        expected = Share(limit, total, {queue: own})
         if not expected.admits(queue, size, allowance):
             raise _full_error("the queues have filled their", expected, queue)
         if entry := self._applications.find_bound_entry(queue, expected):

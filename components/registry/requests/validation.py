@@ -41,8 +41,8 @@ def transaction_entry(request: Transact) -> tuple[Transaction, int]:
             f"the transaction has {size} bytes, at most {MAX_TRANSACTION_BYTES} are allowed",
             "split it into smaller transactions",
         )
-    compare = tuple((check_key(comparison.key), comparison.mod_revision) for comparison in request.compare)
-    size += sum(len(key) for key, _ in compare)
+    compare = tuple([(check_key(comparison.key), comparison.mod_revision) for comparison in request.compare])
+    size += sum([len(key) for key, _ in compare])
     size += ENCODING_OVERHEAD_BYTES * (1 + len(compare) + len(then) + len(otherwise)) + len(request.id)
     return Transaction(request.id, compare, then, otherwise, request.system, request.since), size
 

@@ -4,6 +4,7 @@ Each request gets one response: matching changes, or an empty batch at its deadl
 """
 
 import heapq
+from bisect import bisect_left
 from typing import NamedTuple
 
 from covey.components.registry.state.watch_history import Event
@@ -17,6 +18,11 @@ class PendingWatch(NamedTuple):
     start: int
     deadline: float
     cause: str
+
+
+def _has_key_under(sorted_keys: list[str], prefix: str) -> bool:
+    position = bisect_left(sorted_keys, prefix)
+    return position < len(sorted_keys) and sorted_keys[position].startswith(prefix)
 
 
 class Watchers:
@@ -64,9 +70,13 @@ class Watchers:
 
     def pop_matching(self, events: list[tuple[int, Event]]) -> list[PendingWatch]:
         """Remove and return the watches that match any of the events, in arrival order."""
+        # Searching the sorted keys spares each unaffected watch a scan of a large commit.
+        keys = sorted([event.key for _, event in events])
+        changed_prefixes = {prefix for prefix in self.prefixes if _has_key_under(keys, prefix)}
         watches = [
             watch
             for watch in self.waiting.values()
+            if not changed_prefixes.isdisjoint(watch.prefixes)
             if any(revision >= watch.start and event.key.startswith(watch.prefixes) for revision, event in events)
         ]
         for watch in watches:
