@@ -27,10 +27,12 @@ from covey.components.interfaces.queue import (
     JobSummary,
     Stats,
 )
+from msgspec.structs import replace
 
 from .bodies import Bodies
 from .done_jobs import DoneJobs, JobChanges
 from .follower import Follower
+from .handout import may_overtake
 from .jobs import NO_DATA, Cancelled, Done, Holder, QueuedJob
 from .lanes import LANE_BYTES, Lane, estimate_event, estimate_exchange, split_events
 from .loading import Loader, load_table
@@ -64,6 +66,8 @@ class _Exchange(NamedTuple):
 
     response: Exchanged
     assigned: list[QueuedJob]
+    new_ids: list[str]
+    """The ids of the response's first jobs, which the worker does not have yet."""
     has_ready_jobs: bool
     only_confirms: bool
     """Whether the worker only says that it has its offered job, which another dispatcher would believe too."""
@@ -143,23 +147,35 @@ class Dispatcher:
         # A worker that reports on the last known jobs learns of the next from its poll, so that a burst shares commits.
         has_emptied_queue = report["outcomes"] and not self._machine.may_hand_out_next(name)
         take = 0 if has_emptied_queue else report["take"]
+        # The commit of the claims shows whether a put was missed, which spares a backlog one read for each exchange.
+        checks_after_commit = self._machine.has_backlog_without_keys(name, take)
 
         async def prepare() -> None:
             # A put that has returned may have added a job of a higher priority, or one that keeps the queue's owner.
             wants_foreign_queue = any(self._table.owners.is_foreign(queue, defaults.owner) for queue in owned_queues)
-            if take or wants_foreign_queue:
+            if (take and not checks_after_commit) or wants_foreign_queue:
                 await self._follower.catch_up()
             await self.done_jobs.recall_keys((name, outcome.id) for outcome in report["outcomes"])
 
         size = estimate_exchange(report["outcomes"], min(take, self._machine.count_ready(name)))
         async with self._take_turn(("exchange", name), prepare, size):
             exchange = await self._apply(partial(_exchange, report, take), is_stored=lambda made: made.only_confirms)
+        if checks_after_commit and exchange.new_ids:
+            exchange = await self._correct_handout(report, exchange)
         response = exchange.response
         if take and exchange.has_ready_jobs and not response.jobs:  # The jobs are withheld because one runs alone.
             await asyncio.sleep(WITHHELD_SECONDS)
         bodies = await self._read_bodies(name, [job.id for job in response.jobs], exchange.assigned)
         found = [(job, data) for job, data in zip(response.jobs, bodies, strict=True) if data]
         return Exchanged(await self._add_bodies(report, found), response.lost, response.cancelled)
+
+    async def _correct_handout(self, report: dict[str, Any], exchange: _Exchange) -> _Exchange:
+        """Learn of the puts before a stored exchange, and choose its jobs again if one of those may go first."""
+        name = report["queue"]
+        await _reading(self._follower.catch_up_with_commit())
+        if not may_overtake(self._table, name, exchange.assigned[: len(exchange.new_ids)]):
+            return exchange
+        return await self.execute(partial(_hand_out_again, report, exchange), ("exchange", name))
 
     async def _add_bodies(self, report: dict[str, Any], found: list[tuple[Assignment, bytes]]) -> list[Assignment]:
         """Return the new jobs of an exchange, each with its packed data. One whose body is invalid fails instead."""
@@ -416,11 +432,11 @@ class Dispatcher:
     async def _keep_up(self) -> None:
         """List the queues. Then follow the registry's count of bytes, and delete expired jobs."""
         await self._loader.run()
-        counted_bytes = 0
+        counted_changes = 0
         while True:
             await asyncio.sleep(UPKEEP_SECONDS)
-            if counted_bytes != self._table.changed_bytes:
-                counted_bytes = self._table.changed_bytes
+            if counted_changes != self._table.change_count:
+                counted_changes = self._table.change_count
                 await self._refresh_usage()
             for name in self._machine.expiry.list_queues_to_sweep():
                 await self._sweep(name)
@@ -455,6 +471,7 @@ def _exchange(report: dict[str, Any], take: int, machine: QueueMachine) -> _Exch
     unconfirmed = machine.offers.list_unconfirmed(name, worker)
     arguments: dict[str, Any] = report | {"take": take}
     response = machine.exchange(**arguments)
+    new_ids = [job.id for job in response.jobs]
     has_free_slot = len(response.jobs) < report["take"]
     machine.offers.update(name, worker, has_free_slot=has_free_slot, has_new_claims=bool(response.jobs or unconfirmed))
 
@@ -464,7 +481,20 @@ def _exchange(report: dict[str, Any], take: int, machine: QueueMachine) -> _Exch
     # Taps hide polls, so the response repeats a job that has started early.
     response.jobs.extend(machine.table.get_running((name, job_id)).assign(job_id) for job_id in confirmed)
     assigned = [machine.table.jobs[name, job.id] for job in response.jobs]
-    return _Exchange(response, assigned, machine.can_hand_out(name), only_confirms)
+    return _Exchange(response, assigned, new_ids, machine.can_hand_out(name), only_confirms)
+
+
+def _hand_out_again(report: dict[str, Any], exchange: _Exchange, machine: QueueMachine) -> _Exchange:
+    """Return an exchange with the jobs that are first now, instead of its new ones."""
+    name = report["queue"]
+    holder = Holder(report["worker"], report["sequence"])
+    jobs = machine.hand_out_again(name, holder, exchange.new_ids, report.get("defaults"))
+    count = len(exchange.new_ids)
+    return exchange._replace(
+        response=replace(exchange.response, jobs=jobs + exchange.response.jobs[count:]),
+        assigned=[machine.table.jobs[name, job.id] for job in jobs] + exchange.assigned[count:],
+        new_ids=[job.id for job in jobs],
+    )
 
 
 def _reject(rejections: Sequence[tuple[JobKey, Holder, str]], machine: QueueMachine) -> None:

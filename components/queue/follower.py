@@ -70,6 +70,11 @@ class Follower:
             while self._revision < revision:
                 await self._poll(0.0)
 
+    async def catch_up_with_commit(self) -> None:
+        """Wait until every put before the last commit is known. That needs no request if nobody else has written."""
+        if self._revision < self._storage.written_revision:
+            await self.catch_up()
+
     async def _poll(self, seconds: float) -> tuple[int, int]:
         """Return the numbers of the next new jobs, and of all changes. A concurrent poll may have read some already."""
         entries, changes, revision = await self._storage.watch_jobs(self._revision + 1, seconds)

@@ -5,9 +5,11 @@ lost several workers, and so `runs_alone`. It gets a worker to itself, so that t
 the cause.
 """
 
+from collections.abc import Sequence
+
 from covey.components.interfaces.queue import Assignment, JobDefaults
 
-from .jobs import Holder
+from .jobs import Holder, QueuedJob
 from .table import JobTable
 
 MAX_HANDOUT_BYTES = 128 * 1024
@@ -28,6 +30,15 @@ def hand_out(table: JobTable, queue: str, holder: Holder, count: int, defaults: 
         if size >= MAX_HANDOUT_BYTES:
             break
     return assignments
+
+
+def may_overtake(table: JobTable, name: str, chosen: Sequence[QueuedJob]) -> bool:
+    """Return whether jobs that were handed out may be the wrong ones, now that the table has the later puts too."""
+    if any(job.spec.key for job in chosen):  # Such a put may have replaced the job.
+        return True
+    lowest = min(job.spec.priority for job in chosen)
+    first_ids = table.queues[name].list_startable(1) if name in table.queues else []
+    return any(table.jobs[name, job_id].spec.priority > lowest for job_id in first_ids)
 
 
 def _choose_jobs(table: JobTable, name: str, worker: str, count: int) -> list[str]:

@@ -10,6 +10,8 @@ from covey.bus.codec import check_body
 from covey.components.client.queues.bodies import check_size, decompress
 from covey.components.interfaces.queue import MAX_VALUE_BYTES, NO_BODY
 
+from .jobs import NO_DATA
+
 NESTING_MARGIN = b"\x91" * 400
 """MessagePack's heads of 400 nested lists. A value is later read inside a message, and on a deeper stack."""
 RESULT_FRAME_BYTES = 64
@@ -47,6 +49,8 @@ def pack_event(body: msgspec.Raw, headers: dict[str, str]) -> bytes:
 
 def pack_result(result: msgspec.Raw, headers: dict[str, str]) -> bytes:
     """Return a done job's packed data; raises TooLarge or BadArguments."""
+    if result == NO_BODY and not headers:
+        return NO_DATA
     data = Data(headers=headers) if result == NO_BODY else Data(headers=headers, result=result)
     packed = msgspec.msgpack.encode(data)
     check_size("it has", len(packed), MAX_VALUE_BYTES + RESULT_FRAME_BYTES)

@@ -22,6 +22,7 @@ from covey.components.interfaces.queue import (
     LEASE_SECONDS,
     MAX_JOBS_PER_CALL,
     STATES,
+    Assignment,
     Changed,
     Claim,
     Cutoff,
@@ -206,6 +207,19 @@ class QueueMachine:
         if leaving or not self.can_hand_out(queue):
             return Exchanged([], lost, cancelled)
         return Exchanged(hand_out(self.table, queue, Holder(worker, sequence), take, defaults), lost, cancelled)
+
+    def hand_out_again(
+        self, queue: str, holder: Holder, ids: Sequence[str], defaults: JobDefaults | None
+    ) -> list[Assignment]:
+        """Take back the jobs of an exchange whose response is not sent yet, and hand out as many of the first ones."""
+        # A later exchange of the worker has released them all, so nothing is handed out under an outdated claim.
+        held_ids = [job_id for job_id in ids if self._is_running(queue, holder.worker, Claim(job_id, holder.claim))]
+        for job_id in held_ids:
+            self._attempts.release((queue, job_id))
+        self.cancel_replaced(queue)
+        if not held_ids or not self.can_hand_out(queue):
+            return []
+        return hand_out(self.table, queue, holder, len(held_ids), defaults)
 
     def _check_takeovers(self, queues: Sequence[str], owner: str) -> None:
         """Raise Refused unless `owner` has or may take each of these queues."""
@@ -511,6 +525,10 @@ class QueueMachine:
     def may_hand_out_next(self, queue: str) -> bool:
         """Whether a worker would get a job now, or might once its outcomes have passed on the turns of their keys."""
         return self.can_hand_out(queue) or (queue in self.table.queues and self.table.queues[queue].turns.held_up > 0)
+
+    def has_backlog_without_keys(self, queue: str, count: int) -> bool:
+        """Whether a queue has at least `count` ready jobs, and no job that waits or runs has a key."""
+        return self.count_ready(queue) >= max(count, 1) and self.table.queues[queue].turns.is_empty
 
     def count_ready(self, queue: str) -> int:
         """Return the number of a queue's ready jobs that no key holds up."""

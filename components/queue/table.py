@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from .applications import Applications
 from .job_keys import JobUsage
-from .jobs import OVERHEAD_BYTES, Cancelled, Done, Failed, QueuedJob, Runnable, Running, Spec
+from .jobs import Cancelled, Done, Failed, QueuedJob, Runnable, Running, Spec
 from .notes import Notes
 from .owners import Owners
 from .ranking import Ranking
@@ -182,8 +182,8 @@ class JobTable:
         self.usage = JobUsage()
         """The registry's count as last read, and what the dispatcher has added since."""
         self.usage.set_limits(DEFAULT_QUOTA_BYTES)
-        self.changed_bytes = 0
-        """The size of all jobs that were ever changed, as a measure of the work that they have caused."""
+        self.change_count = 0
+        """How often a job was added, changed or deleted. While this stays the same, so does `usage`."""
         self.changes: dict[JobKey, QueuedJob | None] = {}
         self._cancelled_changes: dict[JobKey, Cancelled | None] = {}
         self.changed_queues: set[str] = set()
@@ -233,7 +233,7 @@ class JobTable:
         self._index(key, job)
         if isinstance(job, Done):
             self.queues[key[0]].done_count += 1
-        self.changed_bytes += OVERHEAD_BYTES
+        self.change_count += 1
 
     def load_cancelled(self, key: JobKey, job: Cancelled) -> None:
         """Add a cancelled job that was read from the registry, or delete it if a put has replaced it."""
@@ -288,7 +288,9 @@ class JobTable:
 
     def _add_to_lease(self, queue: Queue, job_id: str, job: Running) -> None:
         """Start a running job's timeout. A worker that is known only from a stored claim gets a whole lease."""
-        lease = queue.workers.setdefault(job.holder.worker, Lease(expiry=self.uptime + LEASE_SECONDS))
+        if job.holder.worker not in queue.workers:
+            queue.workers[job.holder.worker] = Lease(expiry=self.uptime + LEASE_SECONDS)
+        lease = queue.workers[job.holder.worker]
         lease.sequence = max(lease.sequence, job.holder.claim)
         lease.deadlines[job_id] = self.uptime + (job.spec.timeout or math.inf) + TIMEOUT_GRACE_SECONDS
         lease.is_shared = len(lease.job_ids) > 1
@@ -317,7 +319,7 @@ class JobTable:
                 self._done_in_memory.remove(key)
             case Cancelled():
                 self._cancelled_changes[key] = None
-                self.changed_bytes += OVERHEAD_BYTES
+                self.change_count += 1
         return job
 
     def _release_body(self, name: str) -> None:
@@ -413,4 +415,4 @@ class JobTable:
         else:
             self.changes[key] = job
         self.changed_queues.add(key[0])
-        self.changed_bytes += job.count_bytes(key) if job else OVERHEAD_BYTES
+        self.change_count += 1

@@ -1,6 +1,7 @@
 """Turns the changes of a commit into transactions of the registry. Pure: no I/O."""
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import reduce
 from hashlib import blake2b
 from itertools import groupby
 from typing import NamedTuple
@@ -43,11 +44,15 @@ class Changes(NamedTuple):
         return not any(self)
 
 
-class _Step(NamedTuple):
+class _Step(msgspec.Struct, frozen=True):
     """Operations that must be atomic, and their size."""
 
     operations: list[Operation]
     size: int = 0
+
+
+def _join(first: _Step, second: _Step) -> _Step:
+    return _Step(first.operations + second.operations, first.size + second.size)
 
 
 def put(key: str, value: object) -> Operation:
@@ -75,9 +80,8 @@ def split_transactions(changes: Changes, max_operations: int) -> Iterator[list[O
     operations: list[Operation] = []
     size = 0
     for group in _group_steps(changes):
-        ahead = _Step([each for step in group for each in step.operations], sum(step.size for step in group))
         for position, step in enumerate(group):
-            needed = step if position else ahead
+            needed = step if position else reduce(_join, group)
             fits = len(operations) + len(needed.operations) <= max_operations
             if operations and not (fits and size + needed.size <= MAX_TRANSACTION_BYTES):
                 yield operations
@@ -118,8 +122,7 @@ def _store_with_cancelled(key: JobKey, changes: Changes) -> _Step:
     step = _store_job(key, changes.jobs[key])
     if key not in changes.cancelled:
         return step
-    other = _store_cancelled(key, changes.cancelled[key])
-    return _Step(step.operations + other.operations, step.size + other.size)
+    return _join(step, _store_cancelled(key, changes.cancelled[key]))
 
 
 def _store_cancelled(key: JobKey, job: Cancelled | None) -> _Step:
@@ -136,13 +139,14 @@ def _store_job(key: JobKey, job: QueuedJob | None) -> _Step:
     Most changes write only the key of its state. A job has data in memory when it is done, or when the dispatcher has
     added it. Then one key gets the whole job, and the other two are deleted.
     """
-    values: dict[str, object] = dict.fromkeys((JOBS_PREFIX, STATES_PREFIX, DONE_PREFIX))
+    values: dict[str, object] = {JOBS_PREFIX: None, STATES_PREFIX: None, DONE_PREFIX: None}
     size = 0
     if job is not None:
         state = encode_state(job)
-        size = job.count_bytes(key) - (len(job.data) - len(state.data)) * 4 // 3  # A shared body is stored apart.
-        if job.data:
+        size = job.count_bytes(key)
+        if data := job.data:
             values[DONE_PREFIX if isinstance(job, Done) else JOBS_PREFIX] = state
+            size -= (len(data) - len(state.data)) * 4 // 3  # A shared body is stored apart.
         else:
             values = {STATES_PREFIX: state}
     return _Step([put(format_key(key, prefix), value) for prefix, value in values.items()], size)

@@ -45,6 +45,11 @@ class Turns:
         self._ready_ranks: dict[str, Rank] = {}  # The rank that each ready job has when it is not held up.
         self._keys_with_replaced: dict[str, None] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no ready, delayed or running job has a key."""
+        return not self._arrivals
+
     def add(self, job_id: str, job: QueuedJob) -> None:
         """Note a job with a key, after it was added to the ranking of its state."""
         if not isinstance(job, Ready | Delayed | Running):

@@ -328,6 +328,29 @@ async def test_jobs_run_by_priority_and_then_in_the_order_of_their_writes(site):
 
 
 @on_site
+async def test_an_exchange_on_a_backlog_reads_nothing_unless_somebody_else_has_written(site):
+    for job_id in "abc":
+        await site.put(job_id)
+    (job,) = await site.exchange("w")
+    reads = site.prefixes_read
+    (job,) = await site.exchange("w", outcomes=[Outcome(job.id, job.claim)])
+    assert (job.id, site.prefixes_read) == ("b", reads)
+
+
+@on_site
+async def test_a_put_that_the_dispatcher_has_not_seen_goes_ahead_of_a_backlog(site):
+    for job_id in "abc":
+        await site.put(job_id, attempts=1)
+    await asyncio.sleep(1)
+    for job_id in "def":  # The follower pauses during a burst.
+        site.add_job("q", job_id)
+    await asyncio.sleep(MOMENT_SECONDS)
+    site.add_job("q", "urgent", priority=9)
+    assert [(job.id, job.attempt) for job in await site.exchange("w", take=2)] == [("urgent", 1), ("a", 1)]
+    assert [site.status(job_id) for job_id in ("urgent", "a", "b")] == [("running", 1), ("running", 1), ("ready", 0)]
+
+
+@on_site
 async def test_a_delay_counts_by_the_dispatchers_time_and_outlasts_it(site):
     site.skew = -1000  # The clock of the caller's node.
     site.add_job("q", "job", delay=60)
