@@ -11,7 +11,7 @@ byte with that number, which the kernel releases if the holder dies:
 1. The broker locks all serials when it opens the segment. It unlocks one when it no longer retains the event, and the
    subscribers have acknowledged the reference.
 2. A subscriber locks the serial when the reference arrives, and unlocks it when it has decoded or dropped the event.
-3. The publisher reuses a slot only after it has locked its serial exclusively.
+3. The publisher reuses a slot only when it no longer retains the event, and has locked its serial exclusively.
 
 If the broker dies or disconnects a client, a reference can arrive after its slot was reused. The subscriber then finds
 the slot without the event's *stamp*, and the event counts as lost, like any other that was in flight.
