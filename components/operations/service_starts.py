@@ -6,6 +6,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from covey.bus.text.control_characters import one_line
+from covey.components.client.routine_calls import polling
 from covey.components.interfaces.cluster_file import Applied
 from covey.components.interfaces.failover import Service, StartOutcome, query_failover
 from covey.errors import CoveyError, Failed, NoService
@@ -49,7 +50,8 @@ async def wait_for_starts(
     if changed:
         outcomes = await _wait_while_starting(operation, changed)
     else:
-        with suppress(CoveyError):  # The apply does not depend on failover, which may not even have a process.
+        # The apply does not depend on failover, which may not even have a process.
+        with suppress(CoveyError), polling(operation.bus):
             outcomes = await query_failover(operation, timeout=GLANCE_TIMEOUT_SECONDS).start_outcomes()
     for each in outcomes:
         hint = f"see `covey failover why {each.name}`"

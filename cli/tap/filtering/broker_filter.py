@@ -13,6 +13,7 @@ from functools import partial, reduce
 from typing import NamedTuple
 
 from covey.bus.capture.tap import FIELDS
+from covey.cli.tap.model.controller_restarts import DRAIN_TOPICS
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.processes import Processes
 from covey.components.client.built_in import COMPONENTS
@@ -79,7 +80,8 @@ class BrokerFilter:
             requests = _any([requests, _all([_IS_REQUEST, _combine(self._filter, self._bound_request).upper])])
         responses = _all([_IS_RESPONSE, _combine(self._filter, self._bound_response).upper])
         jobs = _all([_is_among("topic", JOB_TOPICS), _combine(self._filter, self._bound_job).upper])
-        return _format(_any([requests, responses, jobs, self._calls_to_programs()]))
+        drains = _all([_IS_RESPONSE, _matches("topic", DRAIN_TOPICS)])  # They tell a restart from a crash.
+        return _format(_any([requests, responses, jobs, drains, self._calls_to_programs()]))
 
     def _calls_to_programs(self) -> Condition:
         """Select the calls to the programs that the filter names. Their responses show which client is which."""

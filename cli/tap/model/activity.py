@@ -15,8 +15,9 @@ from covey.bus.streams import is_stream
 from covey.components.client.built_in import BUILT_IN
 
 from .calls import GRACE_SECONDS, Call, Calls
+from .controller_restarts import ControllerRestarts
 from .entries import ActivityEntry, Unanswered
-from .jobs import EXCHANGE, Jobs, JobStep
+from .jobs import EXCHANGE, RESPONSE_STEPS, Jobs, JobStep
 from .processes import Processes
 from .queue_starts import QueueStarts
 from .recent import Recent
@@ -59,6 +60,7 @@ class Activity:
         self._calls = Calls()
         self._jobs = Jobs()
         self._queue_starts = QueueStarts()
+        self._restarts = ControllerRestarts()
         self._queue: OrderedDict[Call, list[JobStep]] = OrderedDict()
         self._open: Recent[Call, None] = Recent(MAX_QUEUED_CALLS)
         self._next_timeout_check = 0.0
@@ -75,9 +77,10 @@ class Activity:
         else:
             self._open.pop(call, None)
             self._queue_starts.observe(call)
+            self._restarts.observe(call)
             self._queue[call] = self._jobs.read(call)
-            if any(job.outcome == "started" for job in self._queue[call]):
-                self._queue.move_to_end(call)  # The job may have been added after the worker had asked.
+            if any(job.outcome in RESPONSE_STEPS for job in self._queue[call]):
+                self._queue.move_to_end(call)  # The job may have been added or cancelled after the worker had asked.
         self._show_ready(record.at)
 
     def until(self, at: float) -> None:
@@ -122,8 +125,8 @@ class Activity:
             return
         has_failed = any(each.has_fault(BUILT_IN) for each in call.messages)
         has_fault = call.is_late or entry.outcome == "no answer" or has_failed
-        is_queue_start = self.hides_routine and self._queue_starts.explains(call)
-        if is_queue_start or (self._is_hidden(call) and not has_fault):
+        is_explained = self._queue_starts.explains(call) or self._restarts.explains(call)
+        if (is_explained and self.hides_routine) or (self._is_hidden(call) and not has_fault):
             self.hidden += 1
         else:
             self.show(entry)

@@ -13,7 +13,16 @@ import msgspec
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body
 from covey.bus.values.arrays.packing import decode_as_layouts
-from covey.components.interfaces.queue import SERVICE, Added, Assignment, Exchanged, Outcome, Published, job_trace_id
+from covey.components.interfaces.queue import (
+    SERVICE,
+    Added,
+    Assignment,
+    Claim,
+    Exchanged,
+    Outcome,
+    Published,
+    job_trace_id,
+)
 from covey.errors import Malformed, NotFound
 
 from .calls import Call
@@ -26,12 +35,15 @@ ADD_JOB, PUT, PUT_ALL, PUBLISH, PUBLISH_ALL, EXCHANGE = JOB_TOPICS
 _RANDOM_ID = re.compile(r"(?P<start>(.+?:)?[0-9a-f]{4})([0-9a-f]{20}(@[0-9a-f]{16})?|[0-9a-f-]{32}:[0-9a-f]{24})")
 """The job of an event has a digest after the event's id. That of a Celery task is `NAME:TASK_ID:DIGITS`."""
 
+RESPONSE_STEPS = ("started", "cancelled")
+"""The steps that a worker learns from a response, which may come long after its request."""
+
 _LOST = {"code": NotFound.code, "message": "the worker no longer has the job", "hint": ""}
 
 
 @dataclass(frozen=True)
 class JobStep:
-    """A job was added, started, done or failed. `data` is its body, or its result once it is done.
+    """A job was added, started, done, failed or cancelled. `data` is its body, or its result once it is done.
 
     `attempt` and its limit `attempts` are 0 unless the attempt's start was seen. Without that, `is_retried` is None
     for a failure that may or may not be the last.
@@ -67,7 +79,7 @@ class JobStep:
 
 def find_time(request: Record, response: Record | None, job: JobStep | None) -> float:
     """Return when a call or its step began. A worker asks for jobs before it gets them, even before they are added."""
-    return response.at if response and job and job.outcome == "started" else request.at
+    return response.at if response and job and job.outcome in RESPONSE_STEPS else request.at
 
 
 class _NewJob(msgspec.Struct):
@@ -102,6 +114,7 @@ class Jobs:
 
     def __init__(self) -> None:
         self._running: Recent[tuple[str, str, int], tuple[float, JobStep]] = Recent()  # By queue, id and claim.
+        self._cancelled: Recent[tuple[str, str, int], None] = Recent()
 
     def read(self, call: Call) -> list[JobStep]:
         """Return the steps of jobs in a call. There are none unless it has succeeded and its bodies were captured."""
@@ -135,24 +148,38 @@ class Jobs:
         result = Exchanged([], []) if response.body is None else _decode(response, Exchanged)
         lost = [claim.id for claim in result.lost]
         steps = [self._end(exchange.queue, each, request.at) for each in exchange.outcomes if each.id not in lost]
-        steps += [JobStep(exchange.queue, id, "lost", error=_LOST) for id in lost]
+        for claim in result.lost:
+            if claim not in result.cancelled:
+                steps.append(JobStep(exchange.queue, claim.id, "lost", error=_LOST))
+            elif (exchange.queue, claim.id, claim.claim) not in self._cancelled:
+                steps.append(self._cancel(exchange.queue, claim, response.at))
         return steps + [self._start(exchange.queue, job, response.at) for job in result.jobs]
 
     def _start(self, queue: str, job: Assignment, at: float) -> JobStep:
         step = JobStep(queue, job.id, "started", attempt=job.attempt, attempts=job.attempts)
         self._running[queue, job.id, job.claim] = at, step
+        self._cancelled.pop((queue, job.id, job.claim), None)
         return replace(step, data=_read_body(job), has_lost_worker=bool(job.has_lost_worker))
 
+    def _cancel(self, queue: str, claim: Claim, at: float) -> JobStep:
+        """Return the end of a cancelled attempt. The queue repeats it while the handler reports its last progress."""
+        self._cancelled[queue, claim.id, claim.claim] = None
+        return replace(self._stop(queue, claim, at), outcome="cancelled")
+
+    def _stop(self, queue: str, claim: Claim, at: float) -> JobStep:
+        """Return an attempt's first step, with its duration if its start was seen."""
+        unseen = JobStep(queue, claim.id, "started")
+        started_at, step = self._running.pop((queue, claim.id, claim.claim), (None, unseen))
+        return replace(step, seconds=None if started_at is None else at - started_at)
+
     def _end(self, queue: str, outcome: _Outcome, at: float) -> JobStep:
-        unseen = JobStep(queue, outcome.id, "started")
-        started_at, step = self._running.pop((queue, outcome.id, outcome.claim), (None, unseen))
-        step = replace(step, seconds=None if started_at is None else at - started_at)
+        step = self._stop(queue, outcome, at)
         if outcome.error is None:
             return replace(step, outcome="done", data=outcome.result)
         error = {"code": outcome.error.code, "message": outcome.error.message, "hint": ""}
         if not outcome.uses_attempt:
             return replace(step, outcome="postponed", error=error)
-        has_attempts_left = None if started_at is None else step.attempt < step.attempts
+        has_attempts_left = None if step.seconds is None else step.attempt < step.attempts
         return replace(step, outcome="failed", error=error, is_retried=False if outcome.final else has_attempts_left)
 
 

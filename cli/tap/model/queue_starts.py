@@ -1,7 +1,8 @@
 """Tells the start of the queue component from its absence.
 
 A node starts that component on first use: a program's call finds no service, and the client library then wakes it. If
-the service is still missing later, that is a fault.
+the service is still missing later, that is a fault. Until the component has prepared the registry for jobs, the
+registry adds none, and refers the program to the component.
 """
 
 from covey.components.client.queue_start import START_WAIT_SECONDS
@@ -9,6 +10,9 @@ from covey.components.interfaces.queue import SERVICE
 from covey.errors import NoService
 
 from .calls import Call
+from .jobs import ADD_JOB
+
+_ENCODED_NONE = b"\xc0"
 
 
 class QueueStarts:
@@ -23,8 +27,17 @@ class QueueStarts:
             self._deadlines.setdefault(call.request.node, call.request.at + START_WAIT_SECONDS)
 
     def explains(self, call: Call) -> bool:
-        """Whether a call has failed only because the component was still starting."""
+        """Whether a call has failed, or done nothing, only because the component was still starting."""
+        if _was_referred_to_queue(call):
+            return True
         return _found_no_queue(call) and call.request.at < self._deadlines.get(call.request.node, 0.0)
+
+
+def _was_referred_to_queue(call: Call) -> bool:
+    response = call.response
+    if response is None or response.kind != "reply" or call.request.topic != ADD_JOB:
+        return False
+    return bytes(response.body or b"") == _ENCODED_NONE
 
 
 def _found_no_queue(call: Call) -> bool:

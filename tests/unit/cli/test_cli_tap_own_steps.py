@@ -1,0 +1,117 @@
+"""The brief view hides covey's expected errors and lookups, but no fault and no error of a program."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from covey.bus.capture.capture_file import Segments
+from covey.bus.capture.record import Record
+from covey.bus.codec import encode_error
+from covey.bus.routine import CHECKS, WAITING
+from covey.errors import CoveyError, NoService, Refused, ServiceDied
+from support.bus.fake_tap import record
+from support.bus.samples import tap_state
+
+START = 1_700_000_000.0
+ABSENT = NoService("absent")
+DIED = ServiceDied("stopped")
+
+
+class Recording:
+    def __init__(self, covey: Any, directory: Path) -> None:
+        self._covey = covey
+        self._path = directory / "a.pcapng"
+        self._records: list[Record] = []
+
+    def call(
+        self, at: float, caller: str, topic: str, result: Any, *, by: str = "", body: Any = None, **fields: Any
+    ) -> None:
+        """Add a call that takes `seconds`. `by` is the client that responds, if that is not named as the service."""
+        service = topic.rpartition(".")[0]
+        number = len(self._records) + 1
+        ends_at = START + at + fields.pop("seconds", 0.01)
+        fields = {"topic": topic, "cause": f"{caller}@1#{number}"} | fields
+        is_error = isinstance(result, CoveyError)
+        request = {"at": START + at, "source": f"{caller}@1", "destination": service}
+        response = {"at": ends_at, "source": f"{by or service}@1", "destination": f"{caller}@1"}
+        request["body"] = msgspec.msgpack.encode(body or {})
+        response["body"] = encode_error(result) if is_error else msgspec.msgpack.encode(result)
+        response["kind"] = "error" if is_error else "reply"
+        self._records += [Record(**record(number, **fields, **each)) for each in (request, response)]
+
+    def read(self, *words: str) -> list[str]:
+        if not self._path.exists():
+            segments = Segments(self._path)
+            segments.open({1: tap_state(1)})
+            for each in sorted(self._records, key=lambda each: each.at):
+                segments.write(each)
+            segments.close()
+        output = self._covey("tap", "read", str(self._path), "--brief", "-o", "json", *words).stdout
+        *entries, _ = map(json.loads, output.splitlines())
+        return [f"{entry['what']} {entry['outcome']}" for entry in entries]
+
+
+@pytest.fixture
+def recording(covey: Any, tmp_path: Path) -> Recording:
+    return Recording(covey, tmp_path)
+
+
+def test_the_errors_of_a_restart_are_shown_only_with_routine_traffic(recording: Recording) -> None:
+    recording.call(0, "resources", "controller.a.reports", DIED, by="controllers", seconds=2, declared_class=WAITING)
+    recording.call(1, "dcm", "controller.a.drain", [], by="controllers")
+    recording.call(3, "resources", "controller.a.classes", ABSENT, by="bus")
+    recording.call(4, "dcm", "controller.b.status", ABSENT, by="bus")
+    assert recording.read("--kind", "error") == []
+    assert len(recording.read("--kind", "error", "--routine")) == 3
+
+
+@pytest.mark.parametrize(
+    ("at", "caller", "topic", "error", "by"),
+    [
+        (2, "resources", "controller.a.reports", DIED, "bus"),
+        (2, "resources", "controller.a.action", DIED, "controllers"),
+        (2, "resources", "controller.b.read", ABSENT, "bus"),
+        (60, "resources", "controller.a.read", ABSENT, "bus"),
+        (2, "dcm", "controller.a.status", Refused("no"), "controllers"),
+        (2, "client-7", "controller.a.read", ABSENT, "bus"),
+        (2, "dcm", "registry.put", ABSENT, "bus"),
+    ],
+)
+def test_a_restart_hides_no_other_error(
+    recording: Recording, at: float, caller: str, topic: str, error: CoveyError, by: str
+) -> None:
+    recording.call(1, "dcm", "controller.a.drain", [], by="controllers")
+    recording.call(at, caller, topic, error, by=by, declared_class=WAITING if topic.endswith("reports") else "")
+    assert recording.read("--kind", "error") == [f"{topic.rpartition('.')[2]} {error.code}"]
+
+
+def test_a_trace_folds_only_the_quick_successful_lookups_of_components(recording: Recording) -> None:
+    lookup = {"cause": "run", "declared_class": CHECKS}
+    recording.call(0, "client-7", "resources.run", None, seconds=9, cause="run")
+    recording.call(1, "resources", "registry.ls", [], **lookup)
+    recording.call(2, "resources", "registry.ls", Refused("no"), **lookup)
+    recording.call(3, "resources", "registry.ls", [], seconds=1, **lookup)
+    recording.call(5, "resources", "controller.a.action", None, by="client-9", seconds=2, cause="run")
+    recording.call(6, "client-9", "registry.get", 1, **lookup)
+    assert recording.read("--trace", "run") == ["run ok", "ls core.refused", "ls ok", "action ok", "get ok"]
+    assert len(recording.read("--trace", "run", "--routine")) == 6
+
+
+def test_a_first_put_is_one_line(recording: Recording) -> None:
+    job = {"queue": "q", "id": "a"}
+    recording.call(0, "client-7", "registry.add_job", None, body=job)
+    recording.call(1, "client-7", "covey-queue.put", {"id": "a", "created": True}, body=job)
+    recording.call(2, "client-7", "registry.add_job", Refused("full"), body=job)
+    assert recording.read() == ["job a added", "add_job core.refused"]
+    assert "add_job ok" in recording.read("--routine")
+
+
+def test_a_cancelled_job_has_one_line_that_is_no_error(recording: Recording) -> None:
+    cancelled = {"id": "a", "claim": 1}
+    for at, lost in enumerate([[cancelled], [cancelled, {"id": "b", "claim": 1}]]):
+        result = {"jobs": [], "lost": lost, "cancelled": [cancelled]}
+        recording.call(at, "client-7", "covey-queue.exchange", result, body={"queue": "q"})
+    assert recording.read() == ["job a cancelled", "job b lost"]
+    assert recording.read("--kind", "error") == ["job b lost"]
