@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import covey
 import pytest
@@ -200,3 +201,25 @@ def test_a_recording_can_be_read_at_once_and_survives_its_tap(lab: Cluster, tmp_
         terminal.process.send_signal(number)
         terminal.process.wait(30)
     assert count_events()
+
+
+def test_a_recorded_call_is_repeated_on_its_node_and_counted_once(lab: Cluster, tmp_path: Path) -> None:
+    orders = []
+
+    def order(item: str, tag: Any) -> None:
+        orders.append((item, tag))
+
+    with covey.connect_sync(lab[2].state) as provider, provider.serve("cafe", {"order": order}):
+        with covey.connect_sync(lab[1].state) as caller:
+            caller.call("cafe", "order", item="tea", tag=b"\xff", node=2)
+        line = lab[1].covey("tap", "--brief", "--last", "5m", "--topic", "cafe.order").out.splitlines()[0]
+        words = ["call", "--like", line.split()[-1], "item=7"]
+        unconfirmed = lab[1].covey(*words)
+        assert "pass --yes" in unconfirmed.err and "cafe@n2 order" in unconfirmed.err
+        assert lab[1].covey(*words, "--yes").code == 0
+    assert orders == [("tea", b"\xff"), ("7", b"\xff")]
+
+    file = str(tmp_path / "a.pcapng")
+    assert lab[1].covey("tap", "snap", file, "--node", "all").code == 0
+    rows = json.loads(lab[1].covey("-o", "json", "tap", "hist", file).out)["data"]
+    assert [row["count"] for row in rows if row["topic"] == "cafe.order"] == [2]

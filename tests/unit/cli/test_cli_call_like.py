@@ -8,8 +8,10 @@ import pytest
 from covey.bus.capture.record import Record
 from covey.cli.bus.recorded_call import RecordedCall, change_call, choose_call, list_calls
 from covey.cli.tap.model.processes import Processes
-from covey.errors import NotFound, Refused, UsageError
+from covey.errors import Denied, NotFound, Refused, UsageError
 from msgspec.structs import replace
+from support.bus.fake_tap import FakeTap, record
+from support.bus.samples import node_row
 
 TRACE = "client-7@1#3"
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
@@ -17,8 +19,8 @@ NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
 
 def request(topic: str, arguments: Any, source: str = "client-7@1", id: int = 3, **fields: Any) -> Record:
     body = msgspec.msgpack.encode(arguments)
-    record = Record(1.0, 1, "in", "request", source, topic.partition(".")[0], topic, id, TRACE, len(body), body)
-    return replace(record, **fields)
+    sent = Record(1.0, 1, "in", "request", source, topic.partition(".")[0], topic, id, TRACE, len(body), body)
+    return replace(sent, **fields)
 
 
 def calls(*records: Record) -> list[RecordedCall]:
@@ -90,3 +92,11 @@ def test_headers_are_repeated_without_the_trace_and_a_redacted_one_needs_a_value
     with pytest.raises(Refused, match="cookie"):
         change_call(call, {}, {})
     assert change_call(call, {}, {"cookie": "b"}).headers == {"tenant": "a", "cookie": "b"}
+
+
+def test_a_user_who_may_not_see_bodies_sends_nothing(covey: Any, bus: Any) -> None:
+    FakeTap([record(cause=TRACE)]).put_on(bus)
+    bus.responses["dcm", "node_ls"] = [node_row(1)]
+    bus.responses["bus", "tap_attach"] = Denied("bodies need the admin role")
+    result = covey("call", "--like", TRACE, "--yes")
+    assert result.exit_code == Denied.exit_code and result.stderr.count("admin role") == 1
