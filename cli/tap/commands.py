@@ -20,12 +20,9 @@ from covey.errors import Refused
 
 from .latency import hist
 from .model.routine import is_terminal
-from .model.window import Window, live_window, recorded_window
+from .model.window import WHOLE_HISTORY_SECONDS, Window, live_window, recorded_window
 from .options import TapOptions, node_option, with_tap_options
 from .views.view import View
-
-WHOLE_HISTORY_SECONDS = 365 * 86_400.0
-"""A look-back that covers all that a flight recorder holds."""
 
 SINCE_MARGIN_SECONDS = 60.0
 """A broker looks back from when the tap attaches, by its own clock. So --since asks for this much more."""
