@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING, TypedDict
 from covey.bus.text.control_characters import indented_lines, one_line
 from covey.bus.text.display_units import format_duration, format_quantity
 from covey.bus.text.timestamps import format_time
+from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.output import Block, Fields, Table, format_value, to_json
 
 if TYPE_CHECKING:
-    from covey.components.interfaces.queue import JobList, JobSummary, QueueStats
+    from covey.components.interfaces.queue import JobList, JobOrigin, JobSummary, QueueStats
 
     from .traced_job import TracedJob
 
@@ -105,6 +106,8 @@ def render_job(job: TracedJob) -> list[Block]:
         "timeout": format_duration(job.timeout) if job.timeout else None,
         "worker": job.worker,
         "trace": job.trace,
+        "added by": one_line(job.origin.sender) if job.origin else None,
+        "origin": _format_origin(job.origin) if job.origin else None,
         "error": _format_error(job),
         "headers": to_json(job.headers) if job.headers else None,
         data_name: None if job.state == "cancelled" else format_value(data),
@@ -115,6 +118,19 @@ def render_job(job: TracedJob) -> list[Block]:
     if job.error and job.error.traceback:
         blocks += ["", *indented_lines(job.error.traceback)]
     return blocks
+
+
+def _format_origin(origin: JobOrigin) -> str | None:
+    """Return what a job's sender has said about it, if anything."""
+    parts = [
+        origin.method and f"method {origin.method}",
+        origin.caller and f"caller {origin.caller}",
+        origin.job and f"job {origin.job}",
+        origin.cause and f"trace {short_trace_id(origin.cause)}",
+    ]
+    if not any(parts):
+        return None
+    return "as its sender reports: " + one_line(", ".join(filter(None, parts)))
 
 
 def render_unsubscribed(change: SubscriptionChange) -> list[Block]:

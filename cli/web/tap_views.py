@@ -11,6 +11,7 @@ from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream, to_json, truncate
 from covey.cli.tap.model.calls import Call
 from covey.cli.tap.model.entries import ActivityEntry
+from covey.cli.tap.model.jobs import JobStep
 from covey.cli.tap.model.open_requests import latency_ms
 from covey.cli.tap.model.work import trace_arguments
 from covey.cli.tap.views.brief import BriefView
@@ -211,6 +212,9 @@ class StepsView(TraceView):
 
     def report_no_match(self) -> None:
         """The page says so."""
+
+    def report_missing_addition(self, job: JobStep) -> None:
+        """The page shows the origin that the job has kept, or says that there is none."""
 
     def trace(self) -> dict[str, Any]:
         """Return the lines of `covey tap --trace` as `data`, each with its brief `entry`, and `warnings`."""

@@ -42,6 +42,10 @@ KEY_SUBJECT = "a job's `key`"
 DEFAULT_ATTEMPTS = 5
 DURABLE_HEADER = "covey-durable"
 """Marks the plain copy of a durable event, so that the dispatcher does not store it again."""
+METHOD_HEADER = "covey-method"
+CALLER_HEADER = "covey-caller"
+JOB_HEADER = "covey-job"
+"""These three headers of a request that adds a job or an event become the fields of its `JobOrigin`."""
 
 QueueName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)", max_length=100)]
 Identifier = Annotated[str, Meta(pattern=r"^[ -~]+$(?!\n)", max_length=128)]
@@ -260,10 +264,25 @@ class JobSummary(Result, frozen=True):
     waits_for: str | None = None
 
 
+class JobOrigin(Result, frozen=True):
+    """Where a job came from. `sender` is the client that has added it, as its broker names it.
+
+    The rest is the sender's claim, which nothing has verified: the trace id `cause`, and what it was handling. That is
+    a `caller`'s request for a `method`, or another `job` as `QUEUE/ID`.
+    """
+
+    sender: str
+    cause: str | None = None
+    method: str | None = None
+    caller: str | None = None
+    job: str | None = None
+
+
 class JobDetails(JobSummary, frozen=True, kw_only=True):
     """A job with its data. Once it is done, it has a result instead of a body and headers. An event has a `topic`.
 
-    If the body or the result has secrets, `redacted` is that value with a placeholder for each.
+    If the body or the result has secrets, `redacted` is that value with a placeholder for each. The `origin` is
+    kept for as long as the body.
     """
 
     body: Any
@@ -271,6 +290,7 @@ class JobDetails(JobSummary, frozen=True, kw_only=True):
     result: Any
     topic: Maybe[str] = msgspec.UNSET
     redacted: Maybe[Any] = msgspec.UNSET
+    origin: Maybe[JobOrigin] = msgspec.UNSET
 
 
 class JobStatus(Result, frozen=True, omit_defaults=True):

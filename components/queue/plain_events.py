@@ -14,13 +14,15 @@ from dataclasses import dataclass
 
 import covey
 import msgspec
+from covey.bus.messages import MAX_NAME_LENGTH
 from covey.bus.values.secret_values import SECRET_HEADER, secret_headers
 from covey.components.interfaces.queue import DURABLE_HEADER
 
 from .dispatcher import Dispatcher
 from .job_data import pack_event
 from .job_keys import PLAIN_EVENT_SUFFIX
-from .records import Publication
+from .origin import Origin
+from .records import Publication, add_origin
 from .topics import ReservedNames, is_reserved
 
 log = logging.getLogger(__name__)
@@ -146,5 +148,6 @@ def _pack(event: covey.Event) -> Publication:
     body = msgspec.Raw(event.encoded_body)
     # The event may have inherited this header from the job whose handler has published it.
     headers = {name: value for name, value in event.headers.items() if name != SECRET_HEADER}
-    data = pack_event(body, headers | secret_headers(body))
+    origin = Origin(event.source, event.cause[:MAX_NAME_LENGTH])
+    data = add_origin(pack_event(body, headers | secret_headers(body)), origin)
     return Publication(event.topic, secrets.token_hex(12) + PLAIN_EVENT_SUFFIX, data)

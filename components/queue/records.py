@@ -18,7 +18,7 @@ from covey.components.interfaces.queue import (
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from .job_data import Data, pack_event, unpack_data
+from .job_data import Data, pack_event
 from .jobs import (
     NO_DATA,
     NO_HISTORY,
@@ -40,6 +40,7 @@ from .jobs import (
     Spec,
     Undecodable,
 )
+from .origin import Origin
 from .stored_job import StoredJob
 
 Subscription = tuple[str, str]
@@ -52,10 +53,24 @@ READABLE_ID_CHARACTERS = 100
 """How much of an event's id begins the id of its jobs. With the digest, that is still an `Identifier`."""
 
 
+class DataWithOrigin(Data, frozen=True, omit_defaults=True):
+    """All of an unfinished job's packed data. A hand-out decodes only `Data`, and so skips the origin."""
+
+    origin: Origin | None = None
+
+
+unpack_with_origin = msgspec.msgpack.Decoder(DataWithOrigin).decode
+
+
+def add_origin(packed: bytes, origin: Origin | None) -> bytes:
+    """Return an event's packed data with its origin, which does not count against the limit of its size."""
+    return msgspec.msgpack.encode(replace(unpack_with_origin(packed), origin=origin))
+
+
 def encode_shared(packed: bytes) -> StoredJob:
     """Return the value of a body that the jobs of an event share."""
-    data = unpack_data(packed)
-    return StoredJob(compress(data.body), data.headers)
+    data = unpack_with_origin(packed)
+    return StoredJob(compress(data.body), data.headers, origin=data.origin)
 
 
 def _list_omitted(job: StoredJob) -> tuple[Option, ...]:
@@ -74,14 +89,15 @@ class Publication(msgspec.Struct, frozen=True, omit_defaults=True):
     key: str = ""
 
     @classmethod
-    def pack(cls, event: NewEvent) -> Publication:
+    def pack(cls, event: NewEvent, origin: Origin | None = None) -> Publication:
         """Pack an event's body and headers; raises TooLarge or BadArguments.
 
         The digest in the job's id keeps it apart from those of other topics, and from the ids that `put` is given.
         """
         digest = blake2b(f"{event.id}\n{event.topic}".encode(), digest_size=8).hexdigest()
         job_id = f"{event.id[:READABLE_ID_CHARACTERS]}@{digest}"
-        return cls(event.topic, job_id, pack_event(event.body, event.job_headers), event.key or "")
+        data = add_origin(pack_event(event.body, event.job_headers), origin)
+        return cls(event.topic, job_id, data, event.key or "")
 
 
 class StoredState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -156,7 +172,7 @@ def decode_state(value: object) -> QueuedJob:
     """Return the job in a value that a dispatcher of any release has written, or else an `Undecodable`."""
     try:
         stored = msgspec.convert(value, StoredState)
-        unpack_data(stored.data or NO_DATA)  # Only to check its frame. This skips over the body.
+        unpack_with_origin(stored.data or NO_DATA)  # Only to check its frame. This skips over the body.
     except msgspec.DecodeError, ValueError, RecursionError:
         return Undecodable.because()
     return _build_job(stored)
@@ -219,7 +235,9 @@ def decode_job(value: object, revision: int, now: float) -> QueuedJob:
         return Undecodable.because()
     except covey.CoveyError as error:
         return Undecodable.because(error.message)
-    data = msgspec.msgpack.encode(Data(headers=stored.job_headers, compressed_body=stored.body))
+    data = msgspec.msgpack.encode(
+        DataWithOrigin(headers=stored.job_headers, compressed_body=stored.body, origin=stored.origin)
+    )
     spec = Spec(
         number=(stored.revision or revision) * NUMBERS_PER_REVISION,
         created=min(stored.at, now),

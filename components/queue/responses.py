@@ -21,6 +21,7 @@ from msgspec.structs import asdict, replace
 
 from .job_data import NESTING_MARGIN, Data, unpack_data
 from .jobs import Done, QueuedJob
+from .records import unpack_with_origin
 
 MAX_REMEMBERED_ATTEMPTS = 20_000
 
@@ -62,11 +63,12 @@ class Assignments:
 
 def describe(job: QueuedJob, summary: JobSummary, packed: bytes) -> JobDetails:
     """Return a job as users see it, with its whole error, and with the body or the result that is in `packed`."""
-    data = unpack_data(packed)
+    data = unpack_with_origin(packed)
     body = _read_body_to_show(job, data)
     fields = asdict(replace(summary, error=job.history.error))
     topic = job.spec.topic or UNSET
-    details = JobDetails(**fields, body=Raw(body), headers=data.headers, result=data.result, topic=topic)
+    origin = data.origin.describe() if data.origin else UNSET
+    details = JobDetails(**fields, body=Raw(body), headers=data.headers, result=data.result, topic=topic, origin=origin)
     shown = bytes(data.result) if isinstance(job, Done) else body
     redacted = hide_marked(shown)
     return details if redacted == shown else replace(details, redacted=Raw(redacted))

@@ -12,6 +12,7 @@ from typing import Any
 
 import covey
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
+from covey.bus.rpc.services.service import current_cause
 from covey.components.client.queues.bodies import MAX_STORING_BYTES, MAX_WAITING_BYTES, count_body_bytes
 from covey.components.interfaces.queue import (
     KEY_SUBJECT,
@@ -53,6 +54,7 @@ from .job_keys import NEWEST_FORMAT, read_format
 from .lanes import BULK_CHANGE_BYTES
 from .local_workers import LocalWorkers
 from .machine import Delivery, QueueMachine
+from .origin import Origin
 from .plain_events import PlainEvents
 from .records import Publication
 from .routing import Router
@@ -86,15 +88,18 @@ class QueueService:
     @covey.verb(covey.Role.LOOK, together=NewJob, routine="never")
     async def put(self, requests: Any) -> list[Added | covey.CoveyError]:
         """Add a job, unless the queue has one with this id."""
-        return await self._add_jobs(requests.request(0), requests.arguments)  # A batch has only one caller.
+        # A batch has only one caller.
+        return await self._add_jobs(requests.request(0), requests.arguments, _list_origins(requests))
 
     @covey.verb(covey.Role.LOOK, routine="never")
     async def put_all(self, request: covey.Request, *, jobs: NewJobs, only_new: bool = False) -> list[bool]:
         """Add several jobs. Return whether each one exists now, or with `only_new` whether this call has added it."""
-        responses = await self._add_jobs(request, jobs)
+        responses = await self._add_jobs(request, jobs, [Origin.from_request(request)] * len(jobs))
         return [isinstance(response, Added) and (response.created or not only_new) for response in responses]
 
-    async def _add_jobs(self, request: covey.Request, jobs: list[NewJob]) -> list[Added | covey.CoveyError]:
+    async def _add_jobs(
+        self, request: covey.Request, jobs: list[NewJob], origins: list[Origin]
+    ) -> list[Added | covey.CoveyError]:
         """Write the permitted jobs, and return a result or an error for every job, in order.
 
         A connection's large puts take turns. If too many of them wait already, this raises Overloaded, and adds none.
@@ -111,38 +116,46 @@ class QueueService:
             except covey.CoveyError as error:
                 responses[position] = error
         async with self._storing.hold(request.source, count_body_bytes(permitted.values())):
-            responses |= zip(permitted, await self._write_jobs(request, permitted.values()), strict=True)
+            written = await self._write_jobs(request, permitted.values(), [origins[index] for index in permitted])
+        responses |= zip(permitted, written, strict=True)
         return [response for _, response in sorted(responses.items())]
 
-    async def _write_jobs(self, request: covey.Request, jobs: Iterable[NewJob]) -> list[Added | covey.CoveyError]:
+    async def _write_jobs(
+        self, request: covey.Request, jobs: Iterable[NewJob], origins: list[Origin]
+    ) -> list[Added | covey.CoveyError]:
         """Write jobs concurrently, but those of one key one after the other."""
         locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-        async def write(job: NewJob) -> Added | covey.CoveyError:
+        async def write(job: NewJob, origin: Origin) -> Added | covey.CoveyError:
             async with locks[job.queue, job.key] if job.key else nullcontext():
-                return await self._write_job(request, job)
+                return await self._write_job(request, job, origin)
 
-        return await asyncio.gather(*map(write, jobs))
+        return await asyncio.gather(*map(write, jobs, origins, strict=True))
 
-    async def _write_job(self, request: covey.Request, job: NewJob) -> Added | covey.CoveyError:
+    async def _write_job(self, request: covey.Request, job: NewJob, origin: Origin) -> Added | covey.CoveyError:
         """Add a job. Only the dispatcher knows whether the job that has its id is replaced, so a key needs it then."""
         try:
-            is_new = await self._create_key(request, job)
+            is_new = await self._create_key(request, job, origin)
             if job.key and not is_new:
                 replaced_key = job.key if job.replace else None
                 if await self.free_id(request, queue=job.queue, id=job.id, replaced_key=replaced_key):
-                    is_new = await self._create_key(request, job)  # Only a concurrent put can have taken the id again.
+                    # Only a concurrent put can have taken the id again.
+                    is_new = await self._create_key(request, job, origin)
         except covey.CoveyError as error:
             return error
         return Added(job.id, created=is_new)
 
-    async def _create_key(self, request: covey.Request, job: NewJob) -> bool:
+    async def _create_key(self, request: covey.Request, job: NewJob, origin: Origin) -> bool:
         """Make the write that a client can make itself, and return whether the id was free."""
-        while (is_new := await call_registry(self._bus).add_job(**job.to_arguments())) is None:
+        while (is_new := await self._call_add_job(job, origin)) is None:
             await enable_queues(self._bus)  # An upgrade or a restore has brought an older format.
             if job.key:
                 await self.allow_keys(request)
         return is_new
+
+    async def _call_add_job(self, job: NewJob, origin: Origin) -> bool | None:
+        with covey.headers(origin.to_headers()), current_cause.set(origin.cause):
+            return await call_registry(self._bus).add_job(**job.to_arguments())
 
     @covey.verb(covey.Role.COMPONENT, routine="never")
     async def free_id(self, request: covey.Request, *, queue: str, id: str, replaced_key: str | None) -> bool:
@@ -218,15 +231,17 @@ class QueueService:
     @covey.verb(covey.Role.LOOK, together=NewEvent, routine="never")
     async def publish(self, requests: Any) -> list[Published | covey.CoveyError]:
         """Add an event as a job to each subscribed queue that lacks it, or to none if one is full."""
-        return await self._add_events(requests.request(0), requests.arguments)
+        return await self._add_events(requests.request(0), requests.arguments, _list_origins(requests))
 
     @covey.verb(covey.Role.LOOK, routine="never")
     async def publish_all(self, request: covey.Request, *, events: NewEvents) -> list[Published | None]:
         """Publish several events. A refused one has None as its result."""
-        responses = await self._add_events(request, events)
+        responses = await self._add_events(request, events, [Origin.from_request(request)] * len(events))
         return [response if isinstance(response, Published) else None for response in responses]
 
-    async def _add_events(self, request: covey.Request, events: list[NewEvent]) -> list[Published | covey.CoveyError]:
+    async def _add_events(
+        self, request: covey.Request, events: list[NewEvent], origins: list[Origin]
+    ) -> list[Published | covey.CoveyError]:
         """Submit the events that are valid and permitted, and return a result or an error for each one, in order."""
         grant = await self._fetch_grant(request)
         reserved_names = await self._reserved_names.fetch()
@@ -239,7 +254,7 @@ class QueueService:
                     grant.require("topics", event.topic)
                 if event.key and not self._allows_keys:
                     await self.allow_keys(request)
-                valid[position] = Publication.pack(event)
+                valid[position] = Publication.pack(event, origins[position])
             except covey.CoveyError as error:
                 responses[position] = error
         if valid:
@@ -511,6 +526,11 @@ class QueueService:
         """Like `_require_grant`, for a request that changes nothing. It also admits a read-only connection."""
         if request.role < covey.Role.OPERATOR:
             (await self._fetch_read_grant(request)).require("queues", queue)
+
+
+def _list_origins(requests: Any) -> list[Origin]:
+    """Return the origin of each request of a batch."""
+    return [Origin.from_request(requests.request(index)) for index in range(len(requests.arguments))]
 
 
 def _build_publish_response(event: NewEvent, delivery: Delivery) -> Published | covey.QueueFull:

@@ -8,6 +8,7 @@ from covey.components.records.registry_keys import pack_value, unpack_value
 from covey.errors import TooLarge
 
 from .job_keys import JOBS_PREFIX
+from .origin import Origin
 
 
 class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -24,6 +25,7 @@ class StoredJob(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     replace: bool = False
     revision: int = 0
     """The revision of the put, if a restore has written the value again under another."""
+    origin: Origin | None = None
 
 
 def keep_order(key: str, packed: bytes, revision: int) -> bytes:

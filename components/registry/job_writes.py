@@ -17,6 +17,7 @@ from covey.components.queue.job_keys import (
     format_key,
     read_format,
 )
+from covey.components.queue.origin import Origin
 from covey.components.queue.stored_job import StoredJob
 from covey.errors import CoveyError, KeyNotFound, NoQuorum, RequestExpired
 
@@ -38,6 +39,7 @@ def build_transaction(job: NewJob, request: Request) -> messages.AddJob:
         priority=job.priority or 0,
         key=job.key or None,
         replace=bool(job.replace),
+        origin=Origin.from_request(request),
     )
     key = format_key((job.queue, job.id))
     compare = (Comparison(key, 0), Comparison(format_key((job.queue, job.id), DONE_PREFIX), 0))

@@ -41,6 +41,7 @@ from covey.errors import (
 
 from .control import Control
 from .control import current as current_control
+from .current_work import Work, current_work
 from .execution import CANCELLED_DEADLINE, Execution, executions
 from .finishing import AbandonedMethods, report_interruption
 from .forked_children import await_ending_children, call_ending_children
@@ -358,6 +359,7 @@ class RequestDispatcher:
         index = position if isinstance(position, int) else position[0]
         cause = envelope.cause(index)
         current_cause.set(cause)
+        current_work.set(Work(cause, envelope.topic, envelope.source))
         if envelope.headers and wrapped is None and self.inherits_headers:
             current_headers.set(_headers_to_inherit(envelope, position))
         request = make_request(index, cause) if make_request else None

@@ -137,13 +137,18 @@ class TraceView(PairView):
         latest = {step.trace: step for _, step in work.steps}
         added = {step.trace for _, step in work.steps if step.is_addition}
         if job := next((step for step in latest.values() if step.trace not in added), None):
-            self.warn(one_line(f"warning: the call that added {job.title} is too old, or was not captured"))
+            self.report_missing_addition(job)
         ends = (("done", False), ("failed", False))
         if unended := [step for step in latest.values() if (step.outcome, step.is_retried) not in ends]:
             job = unended[0]
             others = f" and {len(unended) - 1} more" if len(unended) > 1 else ""
-            command = shlex.join(["covey", "queue", "show", job.queue, job.id])
+            command = _format_show_command(job)
             self.warn(one_line(f"no end of {job.title}{others} was captured; for its state, see `{command}`"))
+
+    def report_missing_addition(self, job: JobStep) -> None:
+        """Say where to find the origin of a job whose addition is not in the trace."""
+        problem = f"the call that added {job.title} is too old, or was not captured"
+        self.warn(one_line(f"warning: {problem}; for its origin, see `{_format_show_command(job)}`"))
 
     def print_tree(self, roots: list[Span]) -> None:
         own = self._find_own_steps(roots)
@@ -217,6 +222,10 @@ def refuse_ambiguous_id(trace_id: str, work: Selected, option: str) -> None:
         latest = sorted(work.candidates.items(), key=lambda item: item[1].at)[-MAX_LISTED_CANDIDATES:]
         rows = [one_line(f"{format_clock(first.at)}  {first.topic}  {option} '{trace}'") for trace, first in latest]
         raise UsageError(f"{len(work.candidates)} traces have the id {trace_id}", "\n".join(["choose one:", *rows]))
+
+
+def _format_show_command(job: JobStep) -> str:
+    return shlex.join(["covey", "queue", "show", job.queue, job.id])
 
 
 def build_trace(work: Selected, processes: Processes) -> list[Span]:

@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { ago, bytes, clip, count, duration, json } from "./format.js";
+import { originPanel } from "./origin.js";
 import { changed, href, query } from "./state.js";
 import { badge, command, empty, facts, failure, heading, loaded, pager, panel, table, tabs, traceLink } from "./widgets.js";
 
@@ -106,6 +107,7 @@ function jobDetails(job) {
       job.worker && ["Worker", job.worker],
       Object.keys(job.headers).length > 0 && ["Headers", h("pre", json(job.headers, 2))],
     ])),
+    job.origin && originPanel(job.origin),
     // A string keeps its quotes, so that "1" looks different from the number 1.
     !isCancelled && panel(isDone ? "Result" : "Body", text("pre", JSON.stringify(isDone ? job.result : job.body, null, 2))),
     job.error && panel("Last error", [failure({ message: errorOf(job) }), job.error.traceback && text("pre.traceback", job.error.traceback)]),

@@ -3,6 +3,7 @@
 import { h, svg } from "./dom.js";
 import { bytes, clip, json, ms, plural } from "./format.js";
 import { log } from "./node.js";
+import { originPanel } from "./origin.js";
 import { entryRow } from "./rows.js";
 import { app, changed, href, nodeName, query, recordedNames, withNodeName } from "./state.js";
 import { command, empty, heading, loaded, muted, panel, scrolling } from "./widgets.js";
@@ -19,6 +20,7 @@ export function trace({ cause = "", routine }) {
     const fold = own > 0 && h("a", { href: changed({ routine: !routine }) }, `${routine ? "Fold" : "Show"} ${plural(own, "step")} within covey`);
     const nodes = new Set(lines.flatMap((line) => line.nodes));
     return h(".stack",
+      missingAddition(lines, recording),
       panel("Sequence", scrolling(diagram(steps)), h("span.muted", `${plural(steps.length, "step")} on ${plural(nodes.size, "node")}`)),
       panel("Steps", [stepList(steps, cause), h(".inset", command("tap", recording ? ["read", recording] : [], "--trace", cause))], fold));
   };
@@ -29,6 +31,17 @@ export function trace({ cause = "", routine }) {
     loaded(query("trace", { cause }, 0), draw),
     logged?.length > 0 && panel("Log", log(logged)),
   ];
+}
+
+/** For the first job whose addition is not among the lines, return the origin that it has kept, or else a notice. */
+function missingAddition(lines, recording) {
+  const jobs = lines.map((line) => line.job).filter(Boolean);
+  const additions = jobs.filter((job) => ["added", "already added"].includes(job.outcome));
+  const job = jobs.find(({ queue, id }) => !additions.some((added) => added.queue === queue && added.id === id));
+  if (!job) return null;
+  const found = recording ? {} : query("queue/show", { queue: job.queue, id: job.id }, 0);
+  if (found.data?.origin) return originPanel(found.data.origin, `Origin of job ${job.id}`);
+  return !found.loading && h("p.notice.warn", `The call that added job ${job.id} is too old, or was not captured`);
 }
 
 const nodeOf = (client) => client.slice(client.lastIndexOf("@") + 1);

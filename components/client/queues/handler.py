@@ -10,6 +10,7 @@ from covey.bus.codec import encode_item
 from covey.bus.rpc.client import Client
 from covey.bus.rpc.header_context import context_without_headers, current_headers
 from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
+from covey.bus.rpc.services.current_work import Work, current_work
 from covey.bus.rpc.services.execution import CANCELLED_DEADLINE, Execution, executions
 from covey.bus.rpc.services.exit_signal import is_from_signal
 from covey.bus.rpc.services.forked_children import await_ending_children
@@ -119,7 +120,9 @@ class Attempt:
         run = self._run_in_middleware if handler.middleware else self._run
         self.context = handler.context.copy()
         """The context variables of the handler, in which its failure is logged."""
-        self.context.run(current_cause.set, job_trace_id(job.queue, job.id))
+        work = Work(job_trace_id(job.queue, job.id), job=f"{job.queue}/{job.id}")
+        self.context.run(current_cause.set, work.cause)
+        self.context.run(current_work.set, work)
         self.task = asyncio.create_task(run(job, assignment), name=f"job of {job.queue}", context=self.context)
 
     def locate(self) -> str:

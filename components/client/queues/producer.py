@@ -16,7 +16,7 @@ from covey.bus.codec import encode_item
 from covey.bus.lease_clock import lease_clock
 from covey.bus.rpc.calls.byte_semaphore import ByteSemaphore
 from covey.bus.rpc.client import Client, encode_body
-from covey.bus.rpc.header_context import housekeeping, skips_middleware
+from covey.bus.rpc.header_context import skips_middleware
 from covey.bus.rpc.middleware import Message, Wrapping, select_middleware
 from covey.bus.rpc.services.service import current_cause
 from covey.bus.rpc.timing.retry_delay import OUTAGES
@@ -43,6 +43,7 @@ from covey.errors import BadArguments, CoveyError, Refused, UsageError, not_run
 
 from .bodies import MAX_BODY_BYTES, MAX_STORING_BYTES, check_size, check_value, compress, count_body_bytes
 from .calls import CALL_TIMEOUT_SECONDS, repeat_in_outage, start_component_if_missing
+from .origin_headers import reporting_origin
 
 log = logging.getLogger(__name__)
 
@@ -181,7 +182,7 @@ class Producer:
         """Make the first try, and further ones if that meets an outage."""
         seconds = max(deadline - lease_clock(), SHORTEST_TRY_SECONDS)
         try:
-            with housekeeping():
+            with reporting_origin():
                 return await self._add(job, min(seconds, CALL_TIMEOUT_SECONDS))
         except OUTAGES as error:
             first_error = error
@@ -194,7 +195,8 @@ class Producer:
         async def put() -> bool:
             nonlocal may_be_added, last_error
             try:
-                return await start_component_if_missing(self._bus, self._add(job, CALL_TIMEOUT_SECONDS))
+                with reporting_origin():
+                    return await start_component_if_missing(self._bus, self._add(job, CALL_TIMEOUT_SECONDS))
             except CoveyError as error:
                 may_be_added |= error.may_have_run
                 error.may_have_run = may_be_added

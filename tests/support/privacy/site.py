@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import covey
+from covey.components.interfaces.queue import CALLER_HEADER, METHOD_HEADER
 from covey.errors import CoveyError
 from covey.testing import SHIPPED, Cluster
 
@@ -271,6 +272,8 @@ class Site:
             for id in (self.mark("jobahead"), "held"):
                 queue.put(id=id, key=self.mark("jobkey"))
             self.bus.publish(DURABLE_TOPIC, None, durable=True, key=self.mark("eventkey"))
+            with covey.headers({METHOD_HEADER: self.mark("jobmethod"), CALLER_HEADER: self.mark("jobcaller")}):
+                self.bus.call("registry", "add_job", queue=QUEUE, id="with-origin")
 
     def _use_group(self) -> None:
         def call(method: str, **arguments: Any) -> Any:

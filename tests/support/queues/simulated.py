@@ -4,7 +4,6 @@ import asyncio
 import random
 from contextlib import suppress
 from datetime import UTC, datetime
-from types import SimpleNamespace
 
 import covey
 import msgspec
@@ -122,7 +121,7 @@ class SimulatedRegistry:
     def add_job(self, queue, job_id, body=None, cause="", **options):
         """Make a put's write, and return whether the id was free."""
         job = NewJob(queue, job_id, encode(body), **options)
-        request = job_writes.build_transaction(job, SimpleNamespace(cause=cause))
+        request = job_writes.build_transaction(job, covey.Request("producer", 1, covey.Role.OPERATOR, cause))
         request.then[0].value["at"] = self.now().timestamp()
         return self._apply(request)
 
