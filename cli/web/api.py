@@ -72,13 +72,13 @@ class LiveApi:
             return json_response(await run_command(self._connection, self._root, path, _query(request)))
 
     async def _browse(self, request: web.Request) -> web.Response:
-        parameters = {"prefix": "/", "after": "", "consistency": "linear"} | _query(request)
+        parameters = {"prefix": "/", "after": "", "search": "", "consistency": "linear"} | _query(request)
         if parameters["consistency"] not in ("linear", "stale"):
             raise UsageError("consistency must be linear or stale")
         consistency: Consistency = "stale" if parameters["consistency"] == "stale" else "linear"
 
         async def work(session: Session) -> dict[str, Any]:
-            page = await browse(session, parameters["prefix"], parameters["after"], consistency)
+            page = await browse(session, parameters["prefix"], parameters["after"], consistency, parameters["search"])
             return session.envelope("web.browse").wrap(page)
 
         return await self._run(self._queries, 10.0, work)

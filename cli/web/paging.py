@@ -1,5 +1,6 @@
 """Paging for the API: slices of a list, and one level of the registry's keys."""
 
+import time
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,11 @@ PAGE_ENTRIES = 100
 
 PREVIEW_LENGTH = 160
 """Characters of a value in that list."""
+
+SEARCHED_KEYS_PER_CALL = 1000
+
+SEARCH_SECONDS = 5.0
+"""How long one request searches the registry. The next page goes on from there."""
 
 _AFTER_ALL = "\U0010ffff"
 
@@ -77,26 +83,38 @@ def _searched_values(row: Any) -> list[Any]:
     return [{**row, "id": None}, short_trace_id(row.get("cause") or "")]
 
 
-async def browse(session: Session, prefix: str, after: str, consistency: Consistency) -> dict[str, Any]:
-    """List the keys and folders directly under a prefix, without reading all that the folders contain.
+async def browse(session: Session, prefix: str, after: str, consistency: Consistency, words: str) -> dict[str, Any]:
+    """List the keys under a prefix that have the words in their name or value.
 
-    `next` is the `after` of the following page, or None.
+    A folder whose name has them stands for all that it contains, which is not read. Without words, the result is
+    therefore one level. `next` is the `after` of the following page, or None.
     """
     entries: list[dict[str, Any]] = []
+    deadline = time.monotonic() + SEARCH_SECONDS
+    limit = SEARCHED_KEYS_PER_CALL if words else PAGE_ENTRIES
     while True:
-        page = await session.registry().ls(prefix=prefix, consistency=consistency, after=after, limit=PAGE_ENTRIES)
+        page = await session.registry().ls(prefix=prefix, consistency=consistency, after=after, limit=limit)
         for item in page.items:
             if item.key <= after:
                 continue
             if len(entries) == PAGE_ENTRIES:
                 return {"entries": entries, "next": after}
-            name, slash, _ = item.key.removeprefix(prefix).partition("/")
-            if slash:
-                entries.append({"key": f"{prefix}{name}/", "folder": True})
-                after = max(item.key, f"{prefix}{name}/{_AFTER_ALL}")
-            else:
-                preview = truncate(value_text(item.value), PREVIEW_LENGTH)
+            if folder := _find_folder(item.key, prefix, words):
+                entries.append({"key": folder, "folder": True})
+                after = max(item.key, f"{folder}{_AFTER_ALL}")
+                continue
+            after = item.key
+            text = value_text(item.value)
+            if contains_words([item.key, text], words):
+                preview = truncate(text, PREVIEW_LENGTH)
                 entries.append({"key": item.key, "mod_revision": item.mod_revision, "preview": preview})
-                after = item.key
         if not page.more:
             return {"entries": entries, "next": None}
+        if time.monotonic() > deadline:
+            return {"entries": entries, "next": after}
+
+
+def _find_folder(key: str, prefix: str, words: str) -> str | None:
+    """Return the outermost folder between a prefix and a key whose path has the words."""
+    folders = (key[: index + 1] for index in range(len(prefix), len(key)) if key[index] == "/")
+    return next((folder for folder in folders if contains_words(folder, words)), None)

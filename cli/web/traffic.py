@@ -13,7 +13,7 @@ from covey.cli.tap.sources import recordings
 from covey.cli.tap.sources.capture import Capture
 from covey.cli.tap.views.view import View
 from covey.components.client.built_in import BUILT_IN
-from covey.errors import CoveyError
+from covey.errors import BadExpression, CoveyError
 
 from .tap_views import BatchView, MessagesView, StepsView
 from .words import is_words
@@ -35,7 +35,7 @@ class Search:
 
     def prepare(self, offset: int | None = None) -> tuple[BatchView, dict[str, Any]]:
         """Return a view and the tap arguments for it; raises BadExpression."""
-        words = self.filter if is_words(self.filter) else ""
+        words = self.filter if _is_search_for_words(self.filter) else ""
         selection = "" if words else self.filter
         expression = filters.to_expression(selection)
         view = BatchView(expression, offset) if self.brief else MessagesView(self.payload, offset)
@@ -45,6 +45,17 @@ class Search:
         for hint in filters.filter_hints(selection):
             view.warn(f"hint: {hint}")
         return view, {"filter": expression, "payload": view.payloads is not None}
+
+
+def _is_search_for_words(text: str) -> bool:
+    """Whether a filter is plain words, or else neither valid nor meant as a comparison, as `ship (retry)` is."""
+    if is_words(text):
+        return True
+    try:
+        filters.to_expression(text)
+    except BadExpression:
+        return not any(sign in text for sign in "=<>")
+    return False
 
 
 async def follow(session: Session, view: BatchView, arguments: dict[str, Any], node: str | None, send: Send) -> None:

@@ -162,11 +162,11 @@ def events(response: http.client.HTTPResponse) -> Iterator[Any]:
 
 
 @contextmanager
-def running_console(*words: str, listen: str = "127.0.0.1:0") -> Iterator[Console]:
+def running_console(*words: str, listen: str = "127.0.0.1:0", user: str | None = None) -> Iterator[Console]:
     """Run `covey web WORDS…`, and check that it stops cleanly."""
     command = [sys.executable, "-m", "covey.cli", "web", "--listen", listen, *words]
     with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, user=user
     ) as process:
         assert process.stdout is not None
         try:

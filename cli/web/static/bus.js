@@ -139,7 +139,8 @@ function live(parameters, view) {
     app.redraw();
   };
   // The list stands still while a row is open. A click comes before the row opens or closes.
-  const toggleRow = ({ currentTarget: { parentNode: row } }) => {
+  const toggleRow = ({ target, currentTarget: { parentNode: row } }) => {
+    if (target.closest("a")) return; // A link does not open its row, and may open in another tab.
     if (tap.pause && !tap.pause.byRow) return;
     setPaused(!row.open || row.parentNode.querySelectorAll(":scope > [open]").length > 1, true);
   };

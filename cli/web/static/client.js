@@ -10,7 +10,7 @@ const UNREACHABLE = { code: "web.unreachable", message: "the console's server is
 const TOKEN_KEY = `token ${location.pathname}`;
 const otherTabs = new BroadcastChannel(TOKEN_KEY);
 
-const storedToken = () => sessionStorage.getItem(TOKEN_KEY);
+export const storedToken = () => sessionStorage.getItem(TOKEN_KEY);
 
 /** Keep a token for this tab, or forget it. */
 export const setToken = (token) => (token ? sessionStorage.setItem(TOKEN_KEY, token) : sessionStorage.removeItem(TOKEN_KEY));
@@ -38,7 +38,7 @@ export function shareToken(onToken) {
       return;
     }
     if (offered === storedToken()) return;
-    const accepted = await request("", AbortSignal.timeout(REQUEST_MS), offered).catch(() => null);
+    const accepted = await request("", AbortSignal.timeout(REQUEST_MS), { token: offered }).catch(() => null);
     if (!accepted) return;
     setToken(offered);
     onToken();
@@ -51,10 +51,13 @@ export function withQuery(path, parameters = {}) {
   return given.length ? `${path}?${new URLSearchParams(given)}` : path;
 }
 
-async function request(path, signal, token = storedToken()) {
-  const headers = { "X-Requested-With": "covey", ...(token && { "X-Covey-Token": token }) };
+/** A valid token stays as it is. Any other text must still fit into a header, so that the server can reject it. */
+const headerValue = (token) => encodeURI(token.toWellFormed()).slice(0, 1000);
+
+async function request(path, signal, { token = storedToken(), ...options } = {}) {
+  const headers = { "X-Requested-With": "covey", ...(token && { "X-Covey-Token": headerValue(token) }) };
   // fetch refuses a relative address if the page was opened as `user:password@host`.
-  const response = await fetch(new URL(`api/${path}`, location.origin + location.pathname), { signal, headers });
+  const response = await fetch(new URL(`api/${path}`, location.origin + location.pathname), { signal, headers, ...options });
   const locked = response.headers.get("WWW-Authenticate")?.startsWith("Bearer");
   if (!response.ok) throw { ...(await response.json()).error, status: locked ? 401 : response.status };
   return response;
@@ -71,13 +74,18 @@ const exact = (_, value, context) =>
 const parse = (text) => JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 
 /** Fetch JSON. Throws `{code, message, hint}`. Integers that a Number would round stay raw JSON. */
-export async function get(path) {
+async function fetchJson(path, options) {
   try {
-    return parse(await (await request(path, AbortSignal.timeout(REQUEST_MS))).text());
+    return parse(await (await request(path, AbortSignal.timeout(REQUEST_MS), options)).text());
   } catch (problem) {
     throw known(problem);
   }
 }
+
+export const get = (path) => fetchJson(path);
+
+/** Like `get`, for a query that is too long for an address. */
+export const post = (path, value) => fetchJson(path, { method: "POST", body: JSON.stringify(value) });
 
 /** Follow server-sent events and reconnect after a failure or silence. Returns a function that stops it. */
 export function follow(path, onEvent, onError) {

@@ -36,10 +36,22 @@ export const h = (selector, ...children) => build((tag) => document.createElemen
 /** Create an SVG element, like `h`. */
 export const svg = (selector, ...children) => build((tag) => document.createElementNS(SVG, tag), selector, children);
 
+let lostFocus = null;
+
+/** Patch the page. A control with `data-focus` that vanishes while its data loads gets the focus back when it returns. */
+export function patchPage(root, ...children) {
+  if (document.activeElement !== document.body) lostFocus = document.activeElement?.dataset.focus;
+  patch(root, ...children);
+  if (lostFocus && document.activeElement === document.body) {
+    root.querySelector(`[data-focus="${CSS.escape(lostFocus)}"]`)?.focus({ preventScroll: true });
+  }
+  if (document.activeElement !== document.body) lostFocus = null;
+}
+
 const keyOf = (node) => node.dataset?.key;
 
 /** Make an element's children equal to `children` while keeping focus, selection, typed text and scroll positions. */
-export function patch(parent, ...children) {
+function patch(parent, ...children) {
   const wanted = nodes(children);
   const keys = new Set(wanted.map(keyOf));
   const keyed = new Map();

@@ -1,9 +1,9 @@
 // The frame around the pages: navigation, the status stream, the stale banner and the token prompt.
 
 import { bus } from "./bus.js";
-import { askOtherTabs, follow, get, setToken, shareToken, takeToken, tokenIn } from "./client.js";
+import { askOtherTabs, follow, get, setToken, shareToken, storedToken, takeToken, tokenIn } from "./client.js";
 import { configuration } from "./configuration.js";
-import { h, patch } from "./dom.js";
+import { h, patchPage } from "./dom.js";
 import { failover } from "./failover.js";
 import { clock } from "./format.js";
 import { networks } from "./networks.js";
@@ -15,13 +15,14 @@ import { resource, resources } from "./resources.js";
 import { services } from "./services.js";
 import { app, href, releaseUnused, route, use } from "./state.js";
 import { trace } from "./trace.js";
-import { badge, empty, heading } from "./widgets.js";
+import { badge, empty, failure, heading } from "./widgets.js";
 
 const PAGES = new Map(Object.entries({ overview, node, networks, resources, resource, configuration, services, failover, queues, job, bus, trace, registry }));
 const SECTIONS = { overview: "Overview", node: "Nodes", networks: "Networks", resources: "Resources", configuration: "Configuration", services: "Services", queues: "Queues", bus: "Bus", registry: "Registry" };
 const PARENTS = { failover: "services", job: "queues", resource: "resources", trace: "bus" };
 const THEMES = ["auto", "light", "dark"];
 const OTHER_TABS_MS = 300; // how long the prompt waits for another tab's token
+const WRONG_TOKEN = { message: "The token was not accepted.", hint: "Without --token-file, covey web makes a new one at each start." };
 
 function takeStatus({ status, stale }) {
   if (status) Object.assign(app, { status: status.data, via: status.node });
@@ -37,15 +38,18 @@ function lose(error) {
 }
 
 let introductions = 0;
+let wasTokenRejected = false;
 
 /** Find out what the server shows and whether it accepts the token. A rejected token is forgotten. */
 async function introduce() {
   const current = ++introductions;
   try {
     Object.assign(app, { about: await get(""), locked: false });
+    wasTokenRejected = false;
   } catch (error) {
     if (current !== introductions) return; // another token may have been entered meanwhile
     if (error.status !== 401) return void setTimeout(introduce, 2000);
+    wasTokenRejected ||= Boolean(storedToken());
     setToken(null);
     askOtherTabs();
     await new Promise((resume) => setTimeout(resume, OTHER_TABS_MS));
@@ -60,11 +64,14 @@ function tokenPrompt() {
     const text = event.currentTarget.elements.token.value.trim();
     setToken(tokenIn(text) ?? text);
     event.currentTarget.reset();
+    wasTokenRejected = false;
+    app.redraw();
     introduce();
   };
   return h("main.prompt",
     heading("Token required", { below: "Enter the token or URL that covey web printed when it started." }),
-    h("form.filters", { onsubmit }, h("input", { type: "password", name: "token", "aria-label": "Token", autofocus: true }), h("button", "Open")));
+    h("form.filters", { onsubmit }, h("input", { type: "password", name: "token", "aria-label": "Token", autofocus: true, required: true }), h("button", "Open")),
+    h("div", { role: "alert" }, wasTokenRejected && failure(WRONG_TOKEN)));
 }
 
 function topBar(sections, current) {
@@ -114,7 +121,7 @@ app.redraw = () => {
   scheduled = true;
   setTimeout(() => {
     scheduled = false;
-    patch(document.getElementById("app"), frame());
+    patchPage(document.getElementById("app"), frame());
     releaseUnused();
   });
 };

@@ -2,11 +2,11 @@
 
 import { h } from "./dom.js";
 import { failoverTable } from "./failover.js";
-import { bytes, clock, duration, isWords, ms, number, plural } from "./format.js";
+import { bytes, clock, duration, ms, number, plural } from "./format.js";
 import { checksOf, nodeHealth } from "./health.js";
 import { alertList, findings, healthChecks } from "./overview.js";
 import { serviceTable } from "./services.js";
-import { app, href, query } from "./state.js";
+import { app, href, query, wordsOrExpression } from "./state.js";
 import { badge, choice, empty, facts, figure, filters, heading, healthBanner, loaded, muted, nodeLabels, nodeOptions, nodeState, panel, searchField, table, tone, traceLink } from "./widgets.js";
 
 const LEVELS = [["", "All levels"], ["info", "Info and above"], ["warning", "Warnings and errors"], ["error", "Errors"]];
@@ -25,7 +25,7 @@ export function node({ number, level, select }) {
       below: found && [`Node ${found.number}`, found.addresses.join(", "), `port ${found.port}`, nodeLabels(found)].filter(Boolean).join(" · "),
     }),
     found && health(found, plugins),
-    panel("Log", loaded(query("log/show", { ...target, level, ...logSelection(select) }, 3), log), logFilters),
+    panel("Log", loaded(searchLog({ ...target, level }, select), log), logFilters),
     h(".columns",
       panel("Boot", loaded(query("node/boot-log", target), waterfall)),
       h(".stack",
@@ -106,7 +106,10 @@ function pluginList(plugins, target) {
 }
 
 /** Words are sought in as many lines as the command returns. */
-const logSelection = (text) => (isWords(text) ? { search: text, last: 1000, limit: 1000 } : { select: text, last: 200 });
+function searchLog(parameters, text) {
+  const lines = (selection) => query("log/show", { ...parameters, ...selection }, 3);
+  return wordsOrExpression(text, () => lines({ search: text, last: 1000, limit: 1000 }), () => lines({ select: text, last: 200 }));
+}
 
 export function log(lines) {
   return h(".tall", table([

@@ -2,8 +2,8 @@
 
 import { declaration } from "./configuration.js";
 import { h } from "./dom.js";
-import { ago, clip, duration, isWords, json, quantity } from "./format.js";
-import { changed, href, nodeName, query, use } from "./state.js";
+import { ago, clip, duration, json, quantity } from "./format.js";
+import { changed, href, nodeName, query, use, wordsOrExpression } from "./state.js";
 import { badge, choice, command, empty, filters, heading, loaded, muted, nodeLink, nodeOptions, pager, panel, sample, searchField, sparkline, table, tabs } from "./widgets.js";
 
 const PAGE = 50;
@@ -19,22 +19,26 @@ export function resources(parameters) {
   return [
     heading("Resources"),
     tabs("Classes", names.map((one) => [one, href("resources", { class: one }), one === name])),
-    name ? classPanel(name, parameters) : loaded(classes, () => empty("No resource classes yet")),
+    name ? classPanel(name, names, parameters) : loaded(classes, () => empty("No resource classes yet")),
   ];
 }
 
-function classPanel(name, { select, node, sort, offset = 0 }) {
+function classPanel(name, classNames, { select, node, sort, offset = 0 }) {
   const description = query("resource/class", { class: name }, 30);
   // The name of a boolean attribute is an expression by itself.
-  const isSearch = isWords(select) && !description.data?.attributes.some((field) => field.name === select && field.type === "bool");
-  const rows = query("resource/ls", { class: name, [isSearch ? "search" : "select"]: select, node, sort, offset, limit: PAGE });
+  const isFlag = description.data?.attributes.some((field) => field.name === select && field.type === "bool");
+  const listed = (field) => query("resource/ls", { class: name, [field]: select, node, sort, offset, limit: PAGE });
+  const rows = isFlag ? listed("select") : wordsOrExpression(select, () => listed("search"), () => listed("select"));
+  const sought = select?.trim().toLowerCase();
+  const otherClasses = classNames.filter((one) => sought && one !== name && one.toLowerCase().includes(sought));
+  const classLinks = otherClasses.map((one) => [" ", h("a", { href: href("resources", { class: one, node }) }, one)]);
   const example = description.data?.attributes.find(isCharted);
   const form = filters([
     searchField("select", select, "Selection", example ? `words   or   ${example.name} > 90` : "Words or an expression"),
     choice("node", node, "Node", [["", "All nodes"], ...nodeOptions()]),
   ]);
   const draw = (found) => [listing(description.data ?? undescribed(found), rows, sort, select), pager(Number(offset), PAGE, rows.total)];
-  return panel(name, [description.data?.summary && h("p.summary", description.data.summary), loaded(rows, draw)], form);
+  return panel(name, [description.data?.summary && h("p.summary", description.data.summary), classLinks.length > 0 && h("p.summary", "Matching classes:", classLinks), loaded(rows, draw)], form);
 }
 
 /** Stand in for the description of a class whose controller was uninstalled. */
@@ -76,7 +80,7 @@ function listing(description, rows, sort, select) {
   const fields = [...new Set([...others.slice(0, 2), ...others.filter((field) => field.kind === "dynamic"), ...others])];
   const history = histories(rows, rows.data, fields);
   const sorter = (name, text, title) =>
-    h("a", { href: changed({ sort: sort === name ? `-${name}` : name, offset: null }), title }, text, { [name]: " ↑", [`-${name}`]: " ↓" }[sort]);
+    h("a", { href: changed({ sort: sort === name ? `-${name}` : name, offset: null }), title, "data-focus": `sort ${name}` }, text, { [name]: " ↑", [`-${name}`]: " ↓" }[sort]);
   const cell = (row, field) => {
     const values = history(row, field);
     const moving = new Set(values).size > 1;

@@ -1,6 +1,7 @@
 // What pages draw from: the route, the cluster status, and data that stays loaded while a page asks for it.
 
 import { get, withQuery } from "./client.js";
+import { isWords } from "./format.js";
 
 export const app = {
   about: null, // the response of /api
@@ -101,4 +102,13 @@ export function query(path, parameters, seconds = 5) {
   found.version ||= app.version; // it began before the first status
   if (seconds && !found.loading && found.version !== app.version) found.load();
   return found;
+}
+
+/** Return the query for the text of a search field. One that is no valid expression may still be words, as `disk (old)` is. */
+export function wordsOrExpression(text, queryWords, queryExpression) {
+  if (isWords(text)) return queryWords();
+  const selected = queryExpression();
+  if (selected.error?.code !== "expression.invalid") return selected;
+  const found = queryWords();
+  return found.total === 0 ? selected : found;
 }

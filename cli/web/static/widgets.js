@@ -100,9 +100,16 @@ export const choice = (name, current, label, options) =>
 
 export const nodeOptions = () => (app.status?.nodes ?? []).map((node) => [node.number, node.name]);
 
+/** A button that changes parameters of the page. A `disabled` one would lose the focus on the last page. */
+export function pageButton(text, parameters, isPossible) {
+  const onclick = () => {
+    if (isPossible) location.hash = changed(parameters);
+  };
+  return h("button", { type: "button", "aria-disabled": !isPossible && "true", "data-key": text, "data-focus": text, onclick }, text);
+}
+
 export function pager(offset, size, total) {
-  const step = (text, to, possible) =>
-    h("button", { type: "button", disabled: !possible, onclick: () => (location.hash = changed({ offset: to || null })) }, text);
+  const step = (text, to, isPossible) => pageButton(text, { offset: to || null }, isPossible);
   const range = total ? `${count(Math.min(offset + 1, total))}–${count(Math.min(offset + size, total))} of ${count(total)}` : "";
   const steps = [step("Previous", Math.max(offset - size, 0), offset > 0), step("Next", offset + size, offset + size < total)];
   return h(".pager", muted(range), (total > size || offset > 0) && steps);
