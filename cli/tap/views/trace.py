@@ -138,7 +138,7 @@ class TraceView(PairView):
         added = {step.trace for _, step in work.steps if step.is_addition}
         if job := next((step for step in latest.values() if step.trace not in added), None):
             self.report_missing_addition(job)
-        ends = (("done", False), ("failed", False))
+        ends = (("done", False), ("failed", False), ("cancelled", False))
         if unended := [step for step in latest.values() if (step.outcome, step.is_retried) not in ends]:
             job = unended[0]
             others = f" and {len(unended) - 1} more" if len(unended) > 1 else ""
