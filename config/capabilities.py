@@ -23,9 +23,6 @@ SCOPED_REQUEST_IDS = "registry.scoped-ids"
 PACKAGES = "packages"
 """The node runs the packages that the cluster ships, and does not collect their wheels as unused contents."""
 
-QUEUE_FORMAT_4 = "covey-queue.4"
-"""The node reads jobs that have a key, or that are cancelled."""
-
 
 def is_outdated(version: str) -> bool:
     """Return whether a version of covey precedes `OLDEST_PEER_RELEASE`."""

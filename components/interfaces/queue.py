@@ -19,6 +19,9 @@ from .health import Finding
 SERVICE = "covey-queue"
 PREFIX = "/queues/"
 
+FORMAT_4_FEATURE = "covey-queue.4"
+"""A node announces this if it reads jobs that have a key, or that are cancelled."""
+
 LEASE_SECONDS = 15.0
 """A worker that makes no `exchange` for this long loses its jobs."""
 RENEW_SECONDS = 3.0

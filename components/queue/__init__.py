@@ -5,8 +5,7 @@ module only declares the component, so that importing it is cheap.
 """
 
 import covey
-from covey.components.interfaces.queue import PREFIX, SERVICE
-from covey.config.capabilities import QUEUE_FORMAT_4
+from covey.components.interfaces.queue import FORMAT_4_FEATURE, PREFIX, SERVICE
 
 FORMAT_FEATURE = "covey-queue.3"
 """A node of 0.10.0 uses format 3 only if every node announces this."""
@@ -40,7 +39,7 @@ def covey_component() -> covey.Component:
         offers={SERVICE: needs, f"doctor.{SERVICE}": needs},
         data=("dcm", "registry"),
         on_demand=PREFIX,
-        features=(FORMAT_FEATURE, QUEUE_FORMAT_4),
+        features=(FORMAT_FEATURE, FORMAT_4_FEATURE),
         findings=FINDINGS,
         in_use=(PREFIX,),
     )

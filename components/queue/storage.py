@@ -22,10 +22,9 @@ from urllib.parse import quote, unquote
 
 import covey
 import msgspec
-from covey.components.interfaces.queue import PREFIX, SERVICE, JobKey
+from covey.components.interfaces.queue import FORMAT_4_FEATURE, PREFIX, SERVICE, JobKey
 from covey.components.interfaces.registry import call_registry
 from covey.components.records.registry_keys import APPLICATIONS_PREFIX
-from covey.config.capabilities import QUEUE_FORMAT_4
 
 from .applications import Applications
 from .job_keys import (
@@ -106,7 +105,7 @@ async def enable_queues(bus: covey.Connection) -> covey.RegistryEntry:
 
 async def require_upgraded_nodes(bus: covey.Connection, subject: str) -> None:
     """Raise Refused, with an error that names `subject`, while a node of 0.10.0 could not read the newest format."""
-    await covey.require_feature(bus, QUEUE_FORMAT_4, subject, component=SERVICE)
+    await covey.require_feature(bus, FORMAT_4_FEATURE, subject, component=SERVICE)
 
 
 class Storage:
