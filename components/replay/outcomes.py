@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 from covey.bus.capture.record import Record
-from covey.bus.codec import ErrorBody, decode_body, decode_error_body, encode_error, unpack_body
+from covey.bus.codec import decode_body, decode_error_body, encode_error, unpack_body
+from covey.bus.messages import ErrorBody
 from covey.errors import CoveyError
 
 Outcome = dict[str, Any]

@@ -189,6 +189,12 @@ PIPES = {
         echo("responses: {piped: {log: warning}}"), "covey response define -", "covey response show piped"
     ),
     ("tap play", "file"): Pipe(RECORDING, "covey tap play - --speed 1000x", "has app.recorded <out"),
+    ("tap play", "export"): Pipe(
+        "covey registry export --prefix /app/played -",
+        "covey tap play recording.pcapng --import - -- covey registry get /app/played",
+        "has imported-value <out",
+        before="covey registry put /app/played imported-value",
+    ),
     ("tap hist", "file"): Pipe(RECORDING, "covey tap hist -", "covey tap hist recording.pcapng | cmp - out"),
     ("tap read", "file"): Pipe(RECORDING, "covey tap read -", "has app.recorded <out"),
     ("top", "recording"): Pipe(

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Collection
 
+from covey.bus.messages import TAP_TOPIC
 from covey.bus.polling import Poll
 from covey.bus.server.interface import SubscriptionStatus, call_broker
 from covey.components.client.connection import Connection
@@ -34,6 +35,10 @@ async def list_subscriptions(bus: Connection) -> list[SubscriptionStatus]:
     return [each for each in (await call_broker(bus).subscriptions()).subscriptions if not each.builtin]
 
 
+async def _has_tap(bus: Connection) -> bool:
+    return any(event["body"]["on"] for event in await call_broker(bus).retained(topic=TAP_TOPIC))
+
+
 async def wait_until_ready(
     bus: Connection, running: RunningProgram, name: str, called_services: Collection[str]
 ) -> Program:
@@ -47,11 +52,12 @@ async def wait_until_ready(
         program = await find_program(bus)
         patterns = {(each.client, each.pattern) for each in await list_subscriptions(bus)}
         earlier_cpu_seconds, cpu_seconds = cpu_seconds, running.cpu_seconds()
-        if (program, patterns, status.plain_subscribers) != offered:
-            offered = program, patterns, status.plain_subscribers
+        has_reader = bool(status.plain_subscribers) or await _has_tap(bus)
+        if (program, patterns, has_reader) != offered:
+            offered = program, patterns, has_reader
             changed_at = now()
             continue
-        if not (program.services or program.queues or patterns or status.plain_subscribers):
+        if not (program.services or program.queues or patterns or has_reader):
             continue
         apps = [client for client in status.parties if client.label]
         # An app's label is its service, which it serves only after its lifespan has started.
