@@ -15,6 +15,7 @@ from covey.errors import NotFound, UsageError
 from . import traffic
 from .configuration import describe_version
 from .connection import Connection
+from .kept_rows import decode_facts
 from .paging import browse, whole_number
 from .queries import COMMANDS, run_command
 from .responses import Slots, event_stream, json_response
@@ -50,6 +51,7 @@ class LiveApi:
             web.get("/api/events", self._events, allow_head=False),
             web.get("/api/tap", self._tap, allow_head=False),
             web.get("/api/recent", self._recent),
+            web.post("/api/match", self._match),
             web.get("/api/trace", self._trace),
             web.get("/api/registry/browse", self._browse),
             web.get("/api/cluster/changes", self._changes),
@@ -109,6 +111,12 @@ class LiveApi:
         view, arguments = self._prepare_tap(request)
         node = request.query.get("node")
         return await self._run(self._searches, 60.0, lambda session: traffic.recent(session, view, arguments, node))
+
+    async def _match(self, request: web.Request) -> web.Response:
+        """Return which of the page's rows match a search. It is a POST only because of its size."""
+        view, _ = _search(request).prepare()
+        with self._queries.take():
+            return json_response({"data": view.match_kept_rows(decode_facts(await request.read()))})
 
     def _prepare_tap(self, request: web.Request) -> tuple[BatchView, dict[str, Any]]:
         view, arguments = _search(request).prepare()

@@ -9,18 +9,23 @@ from covey.bus.codec import unpack_body
 from covey.bus.text.trace_ids import short_trace_id
 from covey.cli.core.options import Settings
 from covey.cli.core.output import Stream, to_json, truncate
+from covey.cli.tap.filtering.criteria import Criteria
 from covey.cli.tap.model.calls import Call
 from covey.cli.tap.model.entries import ActivityEntry
 from covey.cli.tap.model.jobs import JobStep
 from covey.cli.tap.model.open_requests import latency_ms
+from covey.cli.tap.model.routine import is_routine
+from covey.cli.tap.model.shown_names import ShownNames
 from covey.cli.tap.model.work import trace_arguments
 from covey.cli.tap.views.brief import BriefView
 from covey.cli.tap.views.trace import Span, TraceView
 from covey.errors import Malformed
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from .call_map import CallMap
-from .words import contains_words
+from .kept_rows import RowFacts
+from .words import contains_words, join_values
 
 MAX_BATCH_MESSAGES = 200
 """Messages or entries per batch of a live tap, and per page of a recording."""
@@ -61,6 +66,8 @@ class BatchView(BriefView):
         self.is_hidden_trace: Callable[[str], bool] = lambda cause: False
         self.words = ""
         """Only the rows that show these words are kept."""
+        self.expression = filter
+        """The filter, also if the brokers apply it."""
         self._offset = offset
         self._map = CallMap(self.processes, RATE_WINDOW_SECONDS if offset is None else None)
         self._rows: deque[tuple[int, Any]] = deque(maxlen=MAX_BATCH_MESSAGES)
@@ -76,15 +83,26 @@ class BatchView(BriefView):
             super().take(record if self.prefers_bodies else _without_body(record))
 
     def show(self, entry: ActivityEntry) -> None:
-        if self.words and not self._shows_words(entry):
+        if self.words and not contains_words(self._list_entry_values(entry), self.words):
             return
         self._map.take(entry)
         self._keep(entry)
 
-    def _shows_words(self, entry: ActivityEntry) -> bool:
+    def _list_entry_values(self, entry: ActivityEntry) -> list[Any]:
         route = [self.node_names.address(name) for name in (entry.sender, entry.recipient)]
         subject = [entry.subject, entry.call.request.topic, entry.job and entry.job.id]
-        return contains_words([route, subject, entry.outcome, entry.error, _trace_names(entry.cause)], self.words)
+        return [route, subject, entry.outcome, entry.error, _trace_names(entry.cause)]
+
+    def match_kept_rows(self, rows: list[RowFacts]) -> list[bool]:
+        """Return for each row of an earlier view whether this one would show it."""
+        criteria = Criteria(self.expression, ShownNames(self.processes, self.node_names))
+
+        def matches(row: RowFacts) -> bool:
+            if row.is_routine and self.hides_routine:
+                return False
+            return contains_words(row.text, self.words) and criteria.matches_envelopes(row.envelopes)
+
+        return list(map(matches, rows))
 
     def _keep(self, row: Any) -> None:
         self._seen += 1
@@ -114,7 +132,14 @@ class BatchView(BriefView):
         return batch
 
     def _describe_rows(self) -> dict[str, Any]:
-        return {"entries": [entry.data(self.node_names) | {"number": number} for number, entry in self._rows]}
+        return {"entries": [self._entry(number, entry) for number, entry in self._rows]}
+
+    def _entry(self, number: int, entry: ActivityEntry) -> dict[str, Any]:
+        is_own_step = self.processes.is_component(entry.call.request.source)
+        is_own_step |= any(message.is_routine for message in entry.call.messages)
+        is_hidden = is_own_step and not (entry.job or entry.has_failed)
+        facts = RowFacts(self._criteria.describe_entry(entry), join_values(self._list_entry_values(entry)), is_hidden)
+        return entry.data(self.node_names) | {"number": number, "facts": to_builtins(facts)}
 
 
 class MessagesView(BatchView):
@@ -161,7 +186,10 @@ class MessagesView(BatchView):
             text = text and "(too large to show here; use `covey tap --payload`)"
         elif len(to_json(line["body"])) > MAX_BODY_CHARACTERS:
             line = {name: value for name, value in line.items() if name not in ("body", "binary")}
-        return {**line, "number": number, "text": truncate(text.strip(), MAX_BODY_CHARACTERS)}
+        words = join_values(self._list_shown_values(record))
+        facts = RowFacts(self._criteria.describe(record), words, is_routine(record))
+        text = truncate(text.strip(), MAX_BODY_CHARACTERS)
+        return {**line, "number": number, "text": text, "facts": to_builtins(facts)}
 
 
 def _trace_names(cause: str) -> str:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from covey.cli.core.session import Session
-from covey.cli.tap.commands import WHOLE_HISTORY_SECONDS
 from covey.cli.tap.filtering import filters
+from covey.cli.tap.model.window import WHOLE_HISTORY_SECONDS
 from covey.cli.tap.sources import recordings
 from covey.cli.tap.sources.capture import Capture
 from covey.cli.tap.views.view import View
@@ -40,6 +40,7 @@ class Search:
         expression = filters.to_expression(selection)
         view = BatchView(expression, offset) if self.brief else MessagesView(self.payload, offset)
         view.words = words
+        view.expression = expression
         names_traffic = words.startswith((*BUILT_IN, "controller")) or filters.names_traffic(expression)
         view.hides_routine = self.hides_routine and not names_traffic
         for hint in filters.filter_hints(selection):

@@ -14,13 +14,14 @@ def is_words(text: str) -> bool:
 
 def contains_words(row: Any, words: str) -> bool:
     """Return whether each word occurs in one of a row's values. The names of its fields do not count."""
-    text = _join_values(row).casefold()
+    text = join_values(row).casefold()
     return all(word in text for word in words.casefold().split())
 
 
-def _join_values(value: Any) -> str:
+def join_values(value: Any) -> str:
+    """Return the text in which words are sought."""
     if isinstance(value, Mapping):
-        return _join_values(list(value.values()))
+        return join_values(list(value.values()))
     if isinstance(value, list | tuple):
-        return " ".join(map(_join_values, value))
+        return " ".join(map(join_values, value))
     return "" if value is None else str(value)

@@ -224,6 +224,22 @@ def test_calls_that_are_open_in_the_recorders_do_not_fail_on_a_slow_host(
         assert set(page.locator(".outcome").all_inner_texts()) == {"waiting"}
 
 
+def test_a_paused_queue_and_priorities_are_shown(lab: Cluster, page: Page, console: Console) -> None:
+    run(lab[1], "queue", "put", "mail", "later", "--id", "plain")
+    run(lab[1], "queue", "put", "mail", "now", "--id", "urgent", "--priority", "7")
+    run(lab[1], "queue", "pause", "mail")
+    page.goto(f"{console.url}#/queues?queue=mail")
+    expect(page.locator(".heading .badge")).to_have_text("paused")
+    expect(panel(page, "The queue is paused")).to_contain_text("covey queue resume mail")
+    expect(page.get_by_role("columnheader").nth(2)).to_have_text("Priority")
+    expect(page.get_by_role("row", name="urgent").get_by_role("cell").nth(2)).to_have_text("7")
+    page.get_by_role("link", name="urgent").click()
+    expect(panel(page, "Job")).to_contain_text("Priority7")
+    expect(panel(page, "The queue is paused")).to_be_visible()
+    run(lab[1], "queue", "resume", "mail")
+    expect(panel(page, "The queue is paused")).to_have_count(0)
+
+
 def test_a_cancelled_job_shows_its_key_and_progress(lab: Cluster, page: Page, console: Console) -> None:
     def export(rows: int) -> None:
         covey.progress(MARKUP, 0.4)
@@ -261,3 +277,38 @@ def test_a_console_without_the_admin_role_shows_calls_but_no_bodies(lab: Cluster
         expect(panel(page, "Keys")).to_be_visible()
         search(page, "Lamp")
         expect(page.get_by_role("link", name="resources/Lamp/")).to_be_visible()
+
+
+def test_a_filter_applies_to_rows_that_a_restarted_node_has_lost(lab: Cluster, page: Page, console: Console) -> None:
+    run(lab[2], "publish", "lost.apple")
+    run(lab[2], "publish", "lost.pear")
+    topics = page.locator(".topic", has_text="lost.")
+    page.goto(f"{console.url}#/bus?node=all&view=messages")
+    expect(page.locator(".message", has_text="lost.")).to_have_count(2)
+    page.get_by_role("link", name="Activity").click()
+    expect(page.locator(".entry", has_text="lost.")).to_have_count(2)
+    lab[2].kill()
+    lab[2].start()
+    run_in_thread(lab.wait_ready, allow_failed=True)
+    run(lab[2], "publish", "lost.plum")
+    searches = {
+        "APPLE n2": ["lost.apple"],
+        "lost.p*": ["lost.plum", "lost.pear"],
+        'kind == "event" && source =~ "*@n2" && topic != "lost.pear"': ["lost.plum", "lost.apple"],
+        'outcome == "no subscriber" && topic == "lost.pear"': ["lost.pear"],
+    }
+    for text, found in searches.items():
+        search(page, text)
+        expect(topics).to_have_text(found)
+    search(page, "lost.*")
+    everything = ["lost.plum", "lost.pear", "lost.apple"]
+    expect(topics).to_have_text(everything)
+    page.get_by_label("Node").select_option("1")
+    expect(topics).to_have_count(0)
+    page.get_by_label("Node").select_option("2")
+    expect(topics).to_have_text(everything)
+    page.get_by_label("Period").select_option("recent")
+    search(page, "pear")
+    expect(topics).to_have_text(["lost.pear"])
+    page.get_by_role("link", name="Messages").first.click()
+    expect(page.locator(".message .topic")).to_have_text(["lost.pear"])

@@ -27,6 +27,7 @@ from covey.errors import Malformed
 from .filters import BODY, CLIENT_FIELDS, OUTCOME
 
 ADDRESS_FIELDS = ("source", "destination")
+_NAMED_FIELDS = (*ADDRESS_FIELDS, "topic", "cause")
 
 _ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8}|[nt])")
 _WORKER_NUMBER = re.compile(r"/\d+$")
@@ -93,6 +94,36 @@ def _address_patterns(pattern: str, field: str) -> list[str]:
     return [f"{name}{separator}{node}" for name in names]
 
 
+class Envelope(msgspec.Struct, frozen=True):
+    """The fields of a message that a filter can refer to, without its body and headers."""
+
+    kind: str
+    topic: str
+    source: str
+    destination: str
+    direction: str
+    cause: str
+    size: int
+    id: int
+
+
+class Envelopes(msgspec.Struct, frozen=True):
+    """A message or an entry in a form to which any filter can be applied later. `names` has each field's names."""
+
+    parts: list[Envelope]
+    outcome: str | None
+    names: dict[str, list[str]]
+
+
+def _to_envelope(kind: str, record: Record) -> Envelope:
+    return msgspec.structs.replace(msgspec.convert(record, Envelope, from_attributes=True), kind=kind)
+
+
+def _find_outcome(record: Record) -> str | None:
+    call = Call.from_record(record)
+    return None if call.is_open else ActivityEntry(call, "").outcome
+
+
 class Criteria:
     """A valid filter, as a test of messages. An empty one matches all."""
 
@@ -132,13 +163,39 @@ class Criteria:
 
     def matches(self, record: Record) -> bool:
         """Whether a message matches. A request that awaits a response has no outcome."""
-        call = Call.from_record(record)
-        outcome = None if call.is_open else ActivityEntry(call, "").outcome
-        return self._evaluate(record.kind, record, outcome, partial(self._names.of, record))
+        return self._evaluate(record.kind, record, _find_outcome(record), partial(self._names.of, record))
 
     def matches_entry(self, entry: ActivityEntry) -> bool:
         """Whether any part of an entry matches. All of them have the entry's names, so the caller is the source."""
         return any(self._evaluate(*part, entry.outcome, partial(self._names_of_entry, entry)) for part in entry.parts)
+
+    def describe(self, record: Record) -> Envelopes:
+        """Return a message for `matches_envelopes`."""
+        names = {field: self._names.of(record, field) for field in _NAMED_FIELDS}
+        return Envelopes([_to_envelope(record.kind, record)], _find_outcome(record), names)
+
+    def describe_entry(self, entry: ActivityEntry) -> Envelopes:
+        """Return an entry for `matches_envelopes`."""
+        names = {field: self._names_of_entry(entry, field) for field in _NAMED_FIELDS}
+        return Envelopes([_to_envelope(*part) for part in entry.parts], entry.outcome, names)
+
+    def matches_envelopes(self, envelopes: Envelopes) -> bool:
+        """Whether a message or an entry that was described earlier matches. Its body and headers are unknown."""
+        if self._predicate is None:
+            return True
+        for part in envelopes.parts:
+            values = self._list_values(part.kind, part, envelopes.outcome, lambda field: envelopes.names.get(field, []))
+            if self._predicate(values):
+                return True
+        return False
+
+    def _list_values(
+        self, kind: str, message: Record | Envelope, outcome: str | None, names_of: Callable[[str], list[str]]
+    ) -> dict[str, Any]:
+        values: dict[str, Any] = msgspec.structs.asdict(message) | {"kind": kind, OUTCOME: outcome}
+        for name, test in self._tests.items():
+            values[name] = test(names_of(test.field), kind)
+        return values
 
     def _names_of_entry(self, entry: ActivityEntry, field: str) -> list[str]:
         request, job = entry.call.request, entry.job
@@ -154,9 +211,7 @@ class Criteria:
     def _evaluate(self, kind: str, record: Record, outcome: str | None, names_of: Callable[[str], list[str]]) -> bool:
         if self._predicate is None:
             return True
-        values: dict[str, Any] = msgspec.structs.asdict(record) | {"kind": kind, OUTCOME: outcome}
-        for name, test in self._tests.items():
-            values[name] = test(names_of(test.field), kind)
+        values = self._list_values(kind, record, outcome, names_of)
         is_readable = True
         if BODY in self._predicate.names:
             try:

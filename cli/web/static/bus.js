@@ -4,18 +4,12 @@ import { callMap } from "./call_map.js";
 import { follow, withQuery } from "./client.js";
 import { h } from "./dom.js";
 import { clock, count, some } from "./format.js";
+import { distinct, keyed, MOST_ROWS, rowList } from "./kept_rows.js";
 import { entryRow, messageRow } from "./rows.js";
 import { app, changed, nodeName, Query, query, recordedNames, use } from "./state.js";
 import { badge, choice, empty, failure, filters, heading, loaded, nodeOptions, pager, panel, searchField, tabs, warnings } from "./widgets.js";
 
-const MOST_ROWS = 200;
-const MOST_LISTS = 20;
-const SAME_TIME_MS = 50; // Each capture corrects the nodes' clocks by a measurement of its own.
 const TITLES = { activity: "Activity", messages: "Messages", map: "Call map" };
-
-/** The rows of the latest taps by their parameters. They outlast a page, because a recorder ends with its node. */
-const lists = new Map();
-let batches = 0;
 
 /** A live tap, whose list is completed from the flight recorders after each connection. */
 class LiveTap {
@@ -34,10 +28,7 @@ class LiveTap {
 
   constructor(parameters) {
     this.#parameters = withQuery("", parameters);
-  }
-
-  get rows() {
-    return lists.get(this.#parameters) ?? [];
+    this.list = rowList(parameters);
   }
 
   /** Attach while the page is visible, and again when the nodes have changed. Also add what the recorders have returned. */
@@ -48,10 +39,7 @@ class LiveTap {
     if (!document.hidden) this.#disconnect ??= follow(`tap${this.#parameters}`, (batch) => this.#take(batch), (error) => this.#fail(error));
     if (this.past?.error?.status === 504) this.past.stop(); // A search that has timed out is too costly to repeat.
     if (!this.past?.data) return;
-    const waiting = this.rows.filter((row) => row.outcome === "waiting");
-    const known = this.rows.filter((row) => row.outcome !== "waiting");
-    const missed = keyed(this.past.data, ++batches).filter((row) => !known.some((other) => isSame(row, other)));
-    this.#keep([...waiting, ...missed, ...known]);
+    this.list.complete(this.past.data);
     this.past.data = null;
   }
 
@@ -76,16 +64,10 @@ class LiveTap {
     this.lostNodes = batch.lost_nodes;
     this.map = batch.map;
     this.error = null;
-    this.#keep([...this.rows, ...keyed(batch, ++batches)]);
+    this.list.append(batch);
     this.past ??= new Query(`recent${this.#parameters}`, 0);
     app.takeStatus(batch);
     if (hasNodeReturned) this.stop(); // The next drawing attaches again, and so reads its recorder.
-  }
-
-  #keep(rows) {
-    lists.delete(this.#parameters); // A Map is ordered by insertion, so the first list is the least recently used.
-    lists.set(this.#parameters, distinct(rows).sort((a, b) => (a.at > b.at) - (a.at < b.at)).slice(-MOST_ROWS));
-    if (lists.size > MOST_LISTS) lists.delete(lists.keys().next().value);
   }
 
   #fail(error) {
@@ -94,20 +76,6 @@ class LiveTap {
     app.redraw();
   }
 }
-
-/** Return the rows of a batch. A call has one key, so that its outcome replaces the entry that said that it was waiting. */
-const keyed = ({ entries, messages = entries }, batch) =>
-  messages.map((row) => ({ ...row, key: row.type === "call" && row.id ? `${row.source} ${row.id} ${row.cause}` : `${batch}.${row.number}` }));
-
-/** Whether two captures show the same thing. An event has no id, so its time counts too. */
-function isSame(one, other) {
-  const fields = one.type ? ["source", "id", "topic", "cause", "job", "outcome"] : ["source", "id", "topic", "cause", "kind", "node", "direction"];
-  const isClose = () => Math.abs(Date.parse(one.at) - Date.parse(other.at)) < SAME_TIME_MS;
-  return one.key === other.key || (fields.every((name) => one[name] === other[name]) && (one.id > 0 || isClose()));
-}
-
-/** Return the last row of each key. */
-const distinct = (rows) => [...new Map(rows.map((row) => [row.key, row])).values()];
 
 export function bus({ filter, node, payload, routine, period, view = payload ? "messages" : "activity", offset }) {
   const { recording } = app.about;
@@ -135,7 +103,7 @@ function live(parameters, view) {
   tap.update();
   app.hasLiveTap = Boolean(tap.past);
   const setPaused = (isPaused, byRow) => {
-    tap.pause = isPaused ? tap.pause ?? { rows: tap.rows, map: tap.map, byRow } : null;
+    tap.pause = isPaused ? tap.pause ?? { rows: tap.list.rows, map: tap.map, byRow } : null;
     app.redraw();
   };
   // The list stands still while a row is open. A click comes before the row opens or closes.
@@ -150,24 +118,36 @@ function live(parameters, view) {
       `Live since ${clock(tap.since)}: ${count(seen)} matched · `, routine > 0 && `${count(routine)} routine hidden · `, `${count(skipped)} skipped · `, h("span", { class: dropped && "loss" }, `${count(dropped)} dropped`)),
     tap.error ? badge("disconnected", "bad") : tap.lostNodes.length ? badge(`no tap on ${some(tap.lostNodes.map(nodeName))}`, "bad") : tap.pause ? badge("paused") : tap.past ? badge("live", "accent") : badge("connecting"),
     h("button", { type: "button", onclick: () => setPaused(!tap.pause, false) }, tap.pause ? "Resume" : "Pause"));
-  const { rows, map } = tap.pause ?? tap;
+  const { rows, map } = tap.pause ?? { rows: tap.list.rows, map: tap.map };
   const content = view === "map" ? callMap(map) : list(rows, tap.error || tap.past?.loads ? "Nothing so far" : "Loading…", toggleRow);
-  const unread = tap.past?.error ? [`earlier traffic is missing: ${tap.past.error.message}`] : [];
+  const unread = missing(tap.past?.error ?? tap.list.error);
   return [[h("div", tap.error && failure(tap.error), warnings([...tap.warnings, ...unread])), h("div", { class: tap.error && "outdated" }, content)], controls];
 }
+
+const missing = (error) => (error ? [`earlier traffic is missing: ${error.message}`] : []);
 
 /** A page of a recording, or else the newest matches in the flight recorders. */
 function past(parameters, view) {
   const { recording } = app.about;
   const found = query(recording ? "recording" : "recent", parameters, 0);
   const { seen, skipped, routine = 0 } = found.data?.counts ?? {};
+  const kept = recording ? null : completedList(found, parameters);
   const draw = (batch) =>
-    view === "map" ? callMap(batch.map) : [list(distinct(keyed(batch, found.loads)), "Nothing matches"), recording && pager(Number(parameters.offset ?? 0), MOST_ROWS, seen)];
+    view === "map" ? callMap(batch.map) : [list(kept?.rows ?? distinct(keyed(batch, found.loads)), "Nothing matches"), recording && pager(Number(parameters.offset ?? 0), MOST_ROWS, seen)];
   const controls = found.data && h(".controls",
     h("span.muted", `${count(seen)} matched`, routine > 0 && ` · ${count(routine)} routine hidden`, !recording && view !== "map" && skipped > 0 && ` · ${count(skipped)} older not listed`),
     !recording && h("button", { type: "button", onclick: () => found.loading || found.load() }, "Reload"));
   // Each node may report the period that it has recorded, so the warnings follow the rows.
-  return [[loaded({ ...found, warnings: [] }, draw), h("div", warnings(found.warnings))], controls];
+  return [[loaded({ ...found, warnings: [] }, draw), h("div", warnings([...found.warnings, ...missing(kept?.error)]))], controls];
+}
+
+/** Return the list for a search of the flight recorders, to which each of its results is added once. */
+function completedList(found, parameters) {
+  const added = use(`added ${found.path}`, () => ({ loads: 0 }));
+  const kept = rowList(parameters);
+  if (added.loads !== found.loads) kept.complete(found.data);
+  added.loads = found.loads;
+  return kept;
 }
 
 /** The newest row is first, except in a recording. */

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { ago, bytes, clip, count, duration, json } from "./format.js";
 import { originPanel } from "./origin.js";
 import { changed, href, query } from "./state.js";
-import { badge, command, empty, facts, failure, heading, loaded, pager, panel, table, tabs, traceLink } from "./widgets.js";
+import { badge, command, empty, facts, failure, heading, loaded, muted, pager, panel, table, tabs, traceLink } from "./widgets.js";
 
 const STATES = { ready: "Ready", delayed: "Delayed", running: "Running", failing: "Failing", failed: "Failed", done: "Done", cancelled: "Cancelled" };
 const STATES_OF_FINDINGS = { jobs_failed: "failed", jobs_failing: "failing", jobs_paused: "ready", jobs_waiting: "ready", jobs_stalled: "running" };
@@ -41,6 +41,11 @@ function queueTable(rows) {
   ], rows, "No queue has jobs or workers");
 }
 
+const isPaused = (queue) => Boolean(query("queue/ls", {}, 2).data?.find((row) => row.name === queue)?.paused);
+
+const pauseNotice = (queue) =>
+  isPaused(queue) && panel("The queue is paused", h(".inset", muted("It accepts jobs, but hands out none until it is resumed."), command("queue", "resume", queue)));
+
 function jobs(queue, state, start, newest) {
   const found = query("queue/ls", { queue, newest, limit: Math.min(start + PAGE_SIZE, MOST_LISTED), ...(state && { [state]: true }) });
   const tab = ([name, title]) => [title, href("queues", { queue, state: name, newest }), name === state];
@@ -52,7 +57,8 @@ function jobs(queue, state, start, newest) {
   ];
   const order = h("a", { href: changed({ newest: !newest, offset: null }) }, newest ? "List in their turn" : "List the newest first");
   return [
-    heading(queue, { parents: [["Queues", href("queues")]] }),
+    heading(queue, { parents: [["Queues", href("queues")]], beside: isPaused(queue) && badge("paused") }),
+    pauseNotice(queue),
     tabs("States", [[null, "All"], ...Object.entries(STATES)].map(tab)),
     // The command warns that it has listed only the first jobs, which the pager says better.
     panel("Jobs", loaded(found.data?.total ? { ...found, warnings: [] } : found, draw), order),
@@ -76,6 +82,7 @@ const jobTable = (rows) =>
   table([
     ["Job", (job) => h("a", { href: href("job", { queue: job.queue, id: job.id }) }, job.id), "strong wrap"],
     ["State", stateOf, "badges"],
+    ...(rows.some((job) => job.priority) ? [["Priority", (job) => job.priority ?? 0, "number"]] : []),
     ["Since", (job) => ago(job.since * 1000), "wide-only"],
     ["Attempts", (job) => `${job.attempt}/${job.attempts}`, "number wide-only"],
     ["Worker", (job) => job.worker, "wide-only"],
@@ -94,12 +101,15 @@ function jobDetails(job) {
   const isDone = job.state === "done";
   const isCancelled = job.state === "cancelled";
   return h(".stack",
+    ["ready", "delayed"].includes(job.state) && pauseNotice(job.queue),
     panel("Job", facts([
       ["Trace", traceLink(job.cause, job.trace)],
       job.topic && ["Topic", job.topic],
       job.progress && ["Progress", progressOf(job)],
       job.key && ["Key", job.key],
       job.waits_for && ["Waits for", h("a", { href: href("job", { queue: job.queue, id: job.waits_for }) }, job.waits_for)],
+      ["Priority", job.priority ?? 0],
+      job.timeout && ["Timeout", duration(job.timeout)],
       ["Attempts", `${job.attempt} of ${job.attempts}`],
       ["Added", ago(job.created * 1000)],
       ["Last change", ago(job.since * 1000)],

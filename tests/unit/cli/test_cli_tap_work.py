@@ -219,5 +219,5 @@ async def test_the_console_shows_jobs_and_errors_messages(tmp_path: Path) -> Non
     edges = {(edge["from"], edge["to"]): edge["errors"] for edge in page["map"]["edges"]}
     assert outcomes == ["added", "started", NotFound.code, "failed"]
     assert edges == {("shop", "q"): 0, ("q", "worker"): 1, ("worker", "bank"): 1}
-    assert json.dumps(page).count("no account") == 2
+    assert json.dumps([entry.get("error") for entry in page["entries"]]).count("no account") == 2
     assert not page["warnings"]
