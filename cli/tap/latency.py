@@ -39,9 +39,9 @@ QUANTILES = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "max_ms": 1.0}
 def hist(file: str | None, node: str | None, duration: float | None, top: int | None, by: str, long_polls: bool) -> int:
     """Show request latency percentiles by topic since the broker started, or in a recording.
 
-    Latency is measured at the broker from request to response, to within 3%, and includes error responses. A request is
-    unanswered if the service crashed, was unreachable or timed out. With --node all, each request is counted once, on
-    the caller's node.
+    Latency is measured at the broker from request to response, is rounded up by at most 1/16, and includes error
+    responses. A request is unanswered if the service crashed, was unreachable or timed out. With --node all, each
+    request is counted once, on the caller's node.
 
     FILE is a recording, or - for standard input, and needs no running node. Each of its calls is counted once, and
     --node selects what one recorded node saw.
