@@ -157,6 +157,7 @@ async def test_a_start_that_the_broker_has_forgotten_makes_the_total_an_estimate
     monkeypatch.setattr(tallies, "MAX_RECENT_MESSAGES", 2)
     async with run_broker(BrokerSettings(f"{folder}/run")), covey.connect(folder) as bus:
         await publish_each(bus, range(1))
+        await asyncio.sleep(0.2)  # The broker knows a subscription's start only to within a round trip.
         delayed = []
         with monkeypatch.context() as patch:
             patch.setattr(bus._subscriptions, "_send_control", lambda *message: delayed.append(message))
@@ -164,6 +165,7 @@ async def test_a_start_that_the_broker_has_forgotten_makes_the_total_an_estimate
         await publish_each(bus, range(1, 10))
         bus._send_control(*delayed[0])
         assert (await events.get(10)).body == 9
+        await wait_until(lambda: events.missed)  # After a pause between its clocks, the client asks a second time.
         assert (events.missed, events.missed_is_exact) == (1, False)
 
 
