@@ -103,8 +103,9 @@ def test_pydantic_validates_calls_events_and_jobs(apps: Apps) -> None:
     apps.bus.publish("counted", 2)
     apps.bus.queue("counts").put(3).result(TIMEOUT_SECONDS)
     apps.wait_until_idle()
-    with pytest.raises(covey.JobFailed, match="greater than 0"):
-        apps.bus.queue("counts").put(-5).result(TIMEOUT_SECONDS)
+    apps.bus.queue("counts").put(-5)
+    with pytest.raises(AssertionError, match="greater than 0"):
+        apps.wait_until_idle()
     assert sorted(seen) == [1, 2, 3]
 
 
