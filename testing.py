@@ -634,7 +634,7 @@ class Apps:
         if report.differences:
             lines = [line for difference in report.differences for line in difference.describe()]
             raise AssertionError("\n".join([*lines, report.describe()]))
-        if report.skipped or report.events_without_body:
+        if report.skipped or report.skipped_jobs or report.events_without_body:
             warnings.warn(f"{file}: {report.describe()}", RuntimeWarning, stacklevel=2)
         self.wait_until_idle()
 

@@ -1,20 +1,29 @@
 """Compares the recorded outcome of a call with that of its repetition."""
 
 import math
+import re
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
 from covey.bus.capture.record import Record
+from covey.bus.capture.redaction import Redaction
 from covey.bus.codec import decode_body, decode_error_body, encode_error, unpack_body
 from covey.bus.messages import ErrorBody
-from covey.errors import CoveyError
+from covey.bus.values.secret_values import remember_marked
+from covey.config.secrets.known_secrets import scrub_data
+from covey.errors import CoveyError, InternalError, JobFailed
 
 Outcome = dict[str, Any]
 """Has one key: `reply` with the result, or `error` with its code, message and details."""
 
 _ABSENT = object()
+
+_LOCATION = re.compile(r" \([^(), ]+, (?:[^()]+:|line )\d+\)$")
+"""Ends the message of an unexpected exception: `(refund, shop.py:52)`, or for a job `(mail, line 31)`."""
+
+_CODES_WITH_LOCATION = (InternalError.code, JobFailed.code)
 
 
 @dataclass(frozen=True)
@@ -27,6 +36,17 @@ class Difference:
     recorded: Outcome
     replayed: Outcome
     fields: list[str]
+
+    def without_secrets(self, reply: bytes) -> Difference:
+        """Return it with placeholders for the secrets of the encoded new reply, wherever they occur."""
+        remember_marked(reply)
+        return replace(
+            self,
+            arguments=scrub_data(self.arguments),
+            recorded=scrub_data(self.recorded),
+            replayed=scrub_data({"reply": decode_body(*Redaction()(reply, False, self.call))}),
+            fields=scrub_data(self.fields),
+        )
 
     def describe(self) -> list[str]:
         """Return the lines that show it."""
@@ -76,6 +96,8 @@ def _describe_error(error: ErrorBody) -> Outcome:
     if error.code.startswith("registry."):  # These name the registry's revision, which differs on another node.
         del described["message"]
         details = {name: value for name, value in details.items() if "revision" not in name}
+    if error.code in _CODES_WITH_LOCATION:  # Any edit of the program moves its lines.
+        described["message"] = _LOCATION.sub("", error.message)
     if error.classes:
         described["class"] = error.classes[0].rpartition(":")[2]
     if details:
@@ -84,11 +106,11 @@ def _describe_error(error: ErrorBody) -> Outcome:
 
 
 def find_differing_fields(recorded: Outcome, replayed: Outcome, ignored: Collection[str]) -> list[str]:
-    """Return the paths at which two outcomes differ, apart from the fields with an `ignored` name at any depth."""
+    """Return the paths at which two outcomes differ, apart from the `ignored` paths, and names at any depth."""
     if recorded.keys() != replayed.keys():
         return ["its outcome"]
     (kind,) = recorded
-    return list(_compare(recorded[kind], replayed[kind], kind, ignored))
+    return [path for path in _compare(recorded[kind], replayed[kind], kind, ignored) if path not in ignored]
 
 
 def _compare(old: Any, new: Any, path: str, ignored: Collection[str]) -> Iterator[str]:
@@ -96,10 +118,11 @@ def _compare(old: Any, new: Any, path: str, ignored: Collection[str]) -> Iterato
         yield path
     elif isinstance(old, dict):
         for name in old | new:
-            if str(name) not in ignored:
+            if str(name) not in ignored and f"{path}.{name}" not in ignored:
                 yield from _compare(old.get(name, _ABSENT), new.get(name, _ABSENT), f"{path}.{name}", ignored)
     elif isinstance(old, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):
-            yield from _compare(*pair, f"{path}[{index}]", ignored)
+            if f"{path}[{index}]" not in ignored:
+                yield from _compare(*pair, f"{path}[{index}]", ignored)
     elif old != new and not (isinstance(old, float) and math.isnan(old) and math.isnan(new)):
         yield path

@@ -8,15 +8,16 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import msgspec
 from covey.bus.capture.capture_file import RecordedMessage, read
 from covey.bus.capture.record import Record
-from covey.bus.codec import decode_body, encode_item, unpack_body
+from covey.bus.codec import decode_body, unpack_body
+from covey.bus.rpc.calls.kept_replies import KeptReply
 from covey.bus.rpc.header_context import headers
 from covey.bus.server.interface import call_broker
 from covey.bus.text.trace_ids import short_trace_id
+from covey.bus.values.unset_fields import Encoded
 from covey.components.client.connection import Connection
 from covey.components.interfaces.queue import DURABLE_HEADER, NewEvent, QueueStats, call_queue
 from covey.errors import CoveyError, NoService, Refused
@@ -38,7 +39,7 @@ WaitUntilIdle = Callable[[float], Awaitable[None]]
 
 @dataclass
 class Report:
-    """What a replay has done, and what it has left out. `skipped` counts calls and jobs by the reason."""
+    """What a replay has done, and what it has left out. `skipped` counts calls by the reason."""
 
     calls: int = 0
     events: int = 0
@@ -46,16 +47,20 @@ class Report:
     events_without_body: int = 0
     differences: list[Difference] = field(default_factory=list)
     skipped: Counter[str] = field(default_factory=Counter)
+    skipped_jobs: Counter[str] = field(default_factory=Counter)
 
     def describe(self) -> str:
         """Return the counts as one line."""
         text = f"calls: {self.calls} repeated, {len(self.differences)} different, {self.skipped.total()} skipped"
         if self.skipped:
             text += f" ({_describe_reasons(self.skipped)})"
-        text += f"; jobs: {self.jobs}; events: {self.events}"
+        text += f"; jobs: {self.jobs}"
+        if self.skipped_jobs:
+            text += f", and {self.skipped_jobs.total()} skipped ({_describe_reasons(self.skipped_jobs)})"
+        text += f"; events: {self.events}"
         if self.events_without_body:
             text += f", and {self.events_without_body} skipped without a body"
-        if self.events_without_body or self.skipped["truncated"]:
+        if self.events_without_body or self.skipped["truncated"] or self.skipped_jobs["truncated"]:
             text += f"; to get all bodies, {BODIES_HINT}"
         return text
 
@@ -64,14 +69,19 @@ def _describe_reasons(skipped: Counter[str]) -> str:
     return ", ".join(f"{count} {reason}" for reason, count in sorted(skipped.items()))
 
 
-async def list_worked_queues(bus: Connection) -> list[QueueStats]:
-    """Return the queues that have a worker."""
+async def list_queues(bus: Connection) -> list[QueueStats]:
+    """Return the node's queues."""
     if not any("covey-queue" in client.services for client in (await call_broker(bus).status()).parties):
         return []  # The component starts only when a queue is first used.
     try:
-        return [queue for queue in (await call_queue(bus).stats()).queues if queue.workers]
+        return (await call_queue(bus).stats()).queues
     except NoService:
         return []
+
+
+async def list_worked_queues(bus: Connection) -> list[QueueStats]:
+    """Return the queues that have a worker."""
+    return [queue for queue in await list_queues(bus) if queue.workers]
 
 
 async def find_program(bus: Connection) -> Program:
@@ -85,14 +95,27 @@ def require_input(plan: Plan, program: Program) -> None:
     """Raise Refused if a replay would pass although it has tested nothing."""
     if any(isinstance(step, CallStep) for step in plan.steps):
         return
-    if plan.skipped["truncated"] or plan.events_without_body:
+    if plan.steps and not plan.skipped:
+        return
+    if plan.skipped["truncated"] or plan.skipped_jobs["truncated"] or plan.events_without_body:
         raise Refused("the recording lacks the bodies that a replay needs", BODIES_HINT)
     if plan.skipped:
         raise Refused(f"no recorded call can be repeated: {_describe_reasons(plan.skipped)}")
-    if not plan.steps:
-        services = ", ".join(sorted(program.services)) or "none"
-        message = f"the recording has no call, job or event for the program (its services: {services})"
-        raise Refused(message, "`covey tap read FILE --pairs` shows the recorded calls")
+    if plan.skipped_jobs:
+        raise Refused(f"no recorded job can be repeated: {_describe_reasons(plan.skipped_jobs)}")
+    services = ", ".join(sorted(program.services)) or "none"
+    message = f"the recording has no call, job or event for the program (its services: {services})"
+    raise Refused(message, "`covey tap read FILE --pairs` shows the recorded calls")
+
+
+class _EncodedReply(KeptReply):
+    """Keeps the bytes of a reply, because only they tell which values are secrets."""
+
+    item = b""
+
+    def offer(self, result: object, item: Encoded) -> None:
+        """Keep any reply."""
+        self.item = bytes(item)
 
 
 class Player:
@@ -117,6 +140,7 @@ class Player:
     async def play(self, recording: Recording, plan: Plan) -> None:
         """Carry out a plan. The program is idle before each call, so that the outcomes do not depend on a race."""
         self.report.skipped = plan.skipped
+        self.report.skipped_jobs = plan.skipped_jobs
         self.report.events_without_body = plan.events_without_body
         for topic in recording.durable_topics:
             await self._bus.queue(STAND_IN_QUEUE).subscribe(topic)
@@ -158,9 +182,10 @@ class Player:
 
     async def _call(self, step: CallStep) -> None:
         request = step.record
+        reply = None
         try:
-            packed = encode_item(await self._send(request))  # The recorded arrays are packed too.
-            replayed = {"reply": decode_body(packed)}
+            reply = await self._send(request)
+            replayed = {"reply": decode_body(reply)}
         except CoveyError as error:
             replayed = failed_outcome(error)
         self.report.calls += 1
@@ -170,17 +195,21 @@ class Player:
         if fields := find_differing_fields(recorded, replayed, self._ignored):
             arguments = decode_body(bytes(request.body), request.compressed)
             difference = Difference(request.topic, short_trace_id(request.cause), arguments, recorded, replayed, fields)
+            if reply is not None:
+                difference = difference.without_secrets(reply)
             self.report.differences.append(difference)
             self._on_difference(difference)
 
-    async def _send(self, request: Record) -> Any:
+    async def _send(self, request: Record) -> bytes:
         """Call the program on this node, whichever node the request was for. The values stay as they were encoded."""
         service = service_of(request)
         method = request.topic.removeprefix(f"{service}.")
         arguments = read_body(request, dict[str, msgspec.Raw])
         timeout = max(request.budget, MIN_CALL_TIMEOUT_SECONDS)
-        with headers(request.headers):
-            return await self._bus.call(service, method, arguments, timeout=timeout)
+        reply = _EncodedReply()
+        with headers(request.headers), reply:
+            await self._bus.call(service, method, arguments, timeout=timeout)
+        return reply.item
 
 
 async def replay_file(bus: Connection, file: Path, wait_until_idle: WaitUntilIdle, ignored: Collection[str]) -> Report:

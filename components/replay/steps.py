@@ -10,7 +10,7 @@ from covey.bus.capture.record import Record
 from covey.bus.capture.whole_body import find_body_defect
 from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.bus.streams import is_stream
-from covey.components.interfaces.queue import DURABLE_HEADER, SERVICE, NewEvent, NewJob
+from covey.components.interfaces.queue import DURABLE_HEADER, SERVICE, NewEvent, NewJob, Published, job_trace_id
 from covey.config.secrets.known_secrets import REDACTED
 from covey.errors import Denied, Overloaded
 
@@ -56,10 +56,11 @@ Step = EventStep | JobStep | CallStep
 
 @dataclass
 class Plan:
-    """The steps of a replay, and the counts of what it leaves out. `skipped` counts calls and jobs by the reason."""
+    """The steps of a replay, and the counts of what it leaves out. `skipped` counts calls by the reason."""
 
     steps: list[Step] = field(default_factory=list)
     skipped: Counter[str] = field(default_factory=Counter)
+    skipped_jobs: Counter[str] = field(default_factory=Counter)
     events_without_body: int = 0
 
 
@@ -129,6 +130,37 @@ class Recording:
                 _add_step(plan, step)
         return plan
 
+    def plan_events(self, selected: Iterable[Record], program: Program) -> Plan:
+        """Plan the replay of the `selected` events, apart from those that `program` will publish again.
+
+        What it has published for a call or for another's job stays, because neither of these is repeated.
+        """
+        plan = self.plan(selected, None)
+        senders = Senders(self.records, program)
+        traces = self._find_repeated_traces(plan.steps, program, senders)
+        plan.steps = [
+            step for step in plan.steps if not (step.record.cause in traces and senders.is_from_program(step.record))
+        ]
+        return plan
+
+    def _find_repeated_traces(self, events: list[Step], program: Program, senders: Senders) -> set[str]:
+        """Return the traces in which the program has handled these events, and the jobs that it has added for them."""
+        traces = {step.record.cause for step in events if not senders.is_from_program(step.record)} - {""}
+        stored = {(step.stored.topic, step.stored.id) for step in events if isinstance(step, EventStep) and step.stored}
+        for _, event, published in self._read_publications():
+            if published and (event.topic, event.id) in stored:
+                traces.update(job_trace_id(queue, published.id) for queue in program.queues)
+        for request in self.records:
+            if request.kind != "request" or request.cause not in traces:
+                continue
+            is_own = senders.is_from_program(request)
+            for step in self._read_request(request, program):
+                if is_own and isinstance(step, JobStep):
+                    traces.add(job_trace_id(step.job.queue, step.job.id))
+                elif not is_own and isinstance(step, CallStep):  # The trace's events may be due to that call.
+                    traces.discard(request.cause)
+        return traces
+
     def _without_copies(self, selected: Iterable[Record]) -> Iterator[Record]:
         """Yield each message once, although several brokers may have seen it. The sender's own broker counts."""
         records = sorted(selected, key=lambda record: record.at)
@@ -147,16 +179,24 @@ class Recording:
     def _list_stored_events(self) -> dict[tuple[str, str], list[tuple[float, NewEvent]]]:
         """Return the durable events that were stored, with their times, by publisher and topic, the newest first."""
         stored: dict[tuple[str, str], list[tuple[float, NewEvent]]] = {}
+        for record, event, _ in self._read_publications():
+            stored.setdefault((record.source, event.topic), []).append((record.at, event))
+        return {key: events[::-1] for key, events in stored.items()}
+
+    def _read_publications(self) -> Iterator[tuple[Record, NewEvent, Published | None]]:
+        """Yield each answered request to store an event, with that event, and with the result if it was captured."""
         for record in self._without_copies(
             each for each in self.records if each.topic.startswith(f"{SERVICE}.publish")
         ):
             response = self._responses.get(_key(record))
             if record.kind != "request" or response is None or response.kind != "reply":
                 continue
-            batch = read_body(record, _NewEvents)
-            for event in filter(None, batch.events if batch else [read_body(record, NewEvent)]):
-                stored.setdefault((record.source, event.topic), []).append((record.at, event))
-        return {key: events[::-1] for key, events in stored.items()}
+            if batch := read_body(record, _NewEvents):
+                results = read_body(response, list[Published | None]) or [None] * len(batch.events)
+                for event, published in zip(batch.events, results, strict=False):
+                    yield record, event, published
+            elif single := read_body(record, NewEvent):
+                yield record, single, read_body(response, Published)
 
     def _read_request(self, request: Record, program: Program) -> list[Step]:
         response = self._responses.get(_key(request))
@@ -204,7 +244,8 @@ def _add_step(plan: Plan, step: Step) -> None:
         else:
             plan.steps.append(step)
     elif reason := _find_skip_reason(step):
-        plan.skipped[reason] += 1
+        counts = plan.skipped_jobs if isinstance(step, JobStep) else plan.skipped
+        counts[reason] += 1
     else:
         plan.steps.append(step)
 

@@ -171,7 +171,7 @@ def test_the_fixture_repeats_what_others_have_sent_and_names_a_difference(apps: 
     subprocess.run([sys.executable, "-c", VISITOR], check=True)
     apps.wait_until_idle()
     apps.stop()
-    assert run_covey(["tap", "snap", str(file)], os.environ).code == 0
+    assert run_covey(["tap", "snap", str(file.absolute())], os.environ).code == 0
     clear_node(apps.bus)
 
     replayed: list[Any] = []
@@ -184,3 +184,118 @@ def test_the_fixture_repeats_what_others_have_sent_and_names_a_difference(apps: 
     apps.start(make_desk("Bye", []))
     with pytest.raises(AssertionError, match=r'(?s)desk.greet differs in reply.text\n.*"ada".*Hello ada.*Bye ada'):
         apps.replay(file, ignore="id")
+
+
+@pytest.fixture
+def new_apps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Apps]:
+    """Like `apps`, on a node whose flight recorder has nothing of other tests."""
+    monkeypatch.chdir(tmp_path)
+    with running_cluster() as cluster, covey.connect_sync(cluster[1].state) as bus:
+        monkeypatch.setenv("COVEY_STATE", str(cluster[1].state))
+        started = Apps(bus)
+        yield started
+        started.stop()
+
+
+def record(apps: Apps, app: covey.App, traffic: str, file: Path) -> None:  # noqa: F811
+    """Record another process's `traffic` to an app."""
+    apps.start(app)
+    subprocess.run([sys.executable, "-c", f"import covey\nwith covey.connect_sync() as bus:\n {traffic}"], check=True)
+    apps.wait_until_idle()
+    apps.stop()
+    assert run_covey(["tap", "snap", str(file.absolute())], os.environ).code == 0
+    clear_node(apps.bus)
+
+
+def load_app(source: str) -> covey.App:
+    names: dict[str, Any] = {}
+    exec(compile(source, "changed.py", "exec", dont_inherit=True), names)
+    return names["app"]
+
+
+TILL = """
+import covey, os
+from pydantic import SecretStr
+app = covey.App("till")
+
+@app.method
+async def refund() -> None:
+    raise ValueError("too late")
+
+@app.method
+async def token() -> dict:
+    return {"token": "s3cret-token", "meta": {"ref": os.urandom(8).hex()}}
+"""
+
+TILL_TRAFFIC = """bus.call("till", "token")
+ try: bus.call("till", "refund")
+ except covey.CoveyError: pass"""
+
+
+@pytest.mark.extended
+def test_a_moved_exception_and_an_ignored_path_do_not_differ_and_secrets_are_hidden(new_apps: Apps) -> None:
+    def replay(source: str) -> None:
+        new_apps.start(load_app(source))
+        try:
+            new_apps.replay("till.pcapng", ignore="reply.meta.ref")
+        finally:
+            new_apps.stop()
+
+    record(new_apps, load_app(TILL), TILL_TRAFFIC, Path("till.pcapng"))
+    replay(f"# A comment.\n{TILL}")
+    for old, new in (("ValueError", "OSError"), ("too late", "too early")):
+        with pytest.raises(AssertionError, match=r"till.refund differs in error.message"):
+            replay(TILL.replace(old, new))
+    with pytest.raises(AssertionError, match=r'till.token differs in reply.pin\n(?s:.*)"pin": "<redacted>"') as raised:
+        replay(TILL.replace('"s3cret-token"', 'SecretStr("s3cret-token"), "pin": SecretStr("q7")'))
+    assert "s3cret" not in str(raised.value)
+    assert '"q7"' not in str(raised.value)
+
+
+CHAIN = """
+import covey, os
+app = covey.App("chain")
+
+def handle(name):
+    print(name, flush=True)
+    if os.environ.get("BROKEN") == name:
+        raise RuntimeError("broken")
+
+@app.event("chain.paid", queue="paid")
+async def paid(id: str, bus: covey.Connection) -> None:
+    await bus.queue("pack").put(id)
+
+@app.job("pack", attempts=1)
+async def pack(id: str, bus: covey.Connection) -> None:
+    handle("pack")
+    await bus.publish("chain.shipped", id)
+
+@app.event("chain.shipped")
+async def shipped(id: str) -> None:
+    handle("shipped")
+
+@app.job("vault")
+async def store(body: str) -> None:
+    pass
+"""
+
+CHAIN_TRAFFIC = """bus.publish("chain.paid", "a1", durable=True)
+ from pydantic import SecretStr
+ bus.queue("vault").put(SecretStr("s3cret"))"""
+
+
+@pytest.mark.extended
+def test_events_are_replayed_once_beside_a_redacted_job_and_a_failure_gives_exit_code_1(new_apps: Apps) -> None:
+    def play_chain(*options: str, broken: str = "") -> subprocess.CompletedProcess[str]:
+        return play(*options, "--speed", "1000x", "--", "env", f"BROKEN={broken}", *COVEY, "run", "chain:app")
+
+    record(new_apps, load_app(CHAIN), CHAIN_TRAFFIC, Path("shop.pcapng"))
+    Path("chain.py").write_text(CHAIN)
+    result = play_chain()
+    assert (result.returncode, result.stdout) == (0, "pack\nshipped\n"), result.stderr
+    result = play_chain("--calls")
+    assert (result.returncode, result.stdout) == (0, "pack\nshipped\n"), result.stderr
+    assert "0 different, 0 skipped; jobs: 0, and 1 skipped (1 redacted); events: 1" in result.stderr
+    for broken, text in (("pack", "'pack' has 1 failed job"), ("shipped", "a handler of 'chain.shipped' has failed")):
+        result = play_chain("--calls", broken=broken)
+        assert (result.returncode, text in result.stderr) == (1, True), result.stderr

@@ -4,7 +4,8 @@ import asyncio
 import math
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from contextlib import AsyncExitStack
+from dataclasses import asdict, dataclass, field
 from itertools import batched
 from typing import Any
 
@@ -27,6 +28,7 @@ from covey.components.replay.steps import Recording
 from covey.errors import CoveyError
 
 from .activity import list_subscriptions, wait_until_idle, wait_until_ready
+from .failures import describe_failed_jobs, watching_handlers
 from .node import running_node
 from .process import RunningProgram, running_program
 
@@ -90,9 +92,11 @@ class ProgramReplay:
     has_input: bool
     """Whether the program may read standard input."""
     stream: Stream
+    _failed_topics: set[str] = field(default_factory=set, init=False)
+    _watches: AsyncExitStack = field(default_factory=AsyncExitStack, init=False)
 
     async def run(self) -> int:
-        """Return 1 if an outcome differs, and otherwise the program's exit code."""
+        """Return the program's exit code, or with calls 1 if an outcome differs or a job or a handler has failed."""
         task = asyncio.current_task()
         assert task is not None
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -107,9 +111,13 @@ class ProgramReplay:
                 speed=self.speed,
                 on_difference=self._print_difference,
             )
-            async with running_program(self.command, state, has_input=self.has_input) as running:
+            async with self._watches, running_program(self.command, state, has_input=self.has_input) as running:
                 is_complete = await self._play_while_running(bus, player, running)
                 has_exited = running.process.returncode is not None
+            failures = await describe_failed_jobs(bus)
+        failures += [f"a handler of '{topic}' has failed" for topic in sorted(self._failed_topics)]
+        for failure in failures:
+            print_warning(failure)
         code = await running.process.wait()
         if code == -signal.SIGTERM and not has_exited:  # That was the signal to stop.
             code = 0
@@ -122,7 +130,8 @@ class ProgramReplay:
             print_note(message)
         elif code:
             print_note(f"{self.command[0]} exited with code {code}")
-        return 1 if player.report.differences else code
+        has_failed = self.repeats_calls and (player.report.differences or failures)
+        return 1 if has_failed else code
 
     async def _play_while_running(self, bus: Connection, player: Player, running: RunningProgram) -> bool:
         """Play until the program is idle or has exited. Return whether it has got everything."""
@@ -143,7 +152,7 @@ class ProgramReplay:
                 await exited
             else:
                 await wait_until_idle(bus, math.inf)
-                await _warn_of_unfinished_jobs(bus)
+                await _report_delayed_jobs(bus)
             return True
         finally:
             playing.cancel()
@@ -152,10 +161,13 @@ class ProgramReplay:
 
     async def _play(self, bus: Connection, player: Player, running: RunningProgram) -> None:
         program = await wait_until_ready(bus, running, self.command[0], self.recording.called_services)
-        plan = self.recording.plan(self.selected, program if self.repeats_calls else None)
         if self.repeats_calls:
+            plan = self.recording.plan(self.selected, program)
             require_input(plan, program)
-        elif plan.events_without_body:
+            await self._watches.enter_async_context(watching_handlers(bus, self._failed_topics))
+        else:
+            plan = self.recording.plan_events(self.selected, program)
+        if plan.events_without_body and not self.repeats_calls:
             count = format_count(plan.events_without_body, "event")
             print_warning(f"skipping {count} without a recorded body; {BODIES_HINT}")
         await player.play(self.recording, plan)
@@ -164,9 +176,7 @@ class ProgramReplay:
         self.stream.line(asdict(difference), difference.describe())
 
 
-async def _warn_of_unfinished_jobs(bus: Connection) -> None:
+async def _report_delayed_jobs(bus: Connection) -> None:
     for queue in await list_worked_queues(bus):
-        if queue.failed:
-            print_warning(f"the queue '{queue.name}' has {format_count(queue.failed, 'failed job')}")
         if queue.delayed:
             print_note(f"the queue '{queue.name}' has {format_count(queue.delayed, 'job')} left for later")
