@@ -1,4 +1,4 @@
-"""The promise that routine traffic does not displace a user's failed call from the flight recorder."""
+"""The promises that routine traffic does not displace a user's failed call, and that a call can be repeated."""
 
 import time
 from contextlib import suppress
@@ -6,7 +6,9 @@ from contextlib import suppress
 import covey
 from covey.bus.server.interface import call_broker
 
-from explore.world import Area
+from explore.sites import NODES
+from explore.steps import step
+from explore.world import GRACE_SECONDS, Area
 
 SERVICE = "absent"
 
@@ -18,6 +20,28 @@ class Recorders(Area):
         for bus in self.world.buses.values():
             with suppress(covey.NoService):
                 await bus.call(SERVICE, "run")
+
+    @step("messages", commands=["call"], node=NODES, target=NODES)
+    async def repeat_call(self, node: str, target: str) -> None:
+        """`covey call --like` sends the recorded arguments once more, with one of them changed."""
+        world, started_at = self.world, self.world.now()
+        received = []
+        trace_ids = []
+
+        async def order(request: covey.Request, *, item: str, token: bytes) -> None:
+            received.append((item, token))
+            trace_ids.append(request.cause)
+
+        if not (world.site.is_running(node) and world.site.is_running(target)):
+            return
+        with suppress(covey.CoveyError):
+            async with covey.connect(world.site.nodes[target].state) as bus, bus.serve("counter", {"order": order}):
+                await world.buses[node].call("counter", "order", node=target, item="tea", token=b"\xff", timeout=2)
+                outcome = await world.covey(f"call --like {trace_ids[0]} item=coffee --yes", on=node)
+                expected = [("tea", b"\xff"), ("coffee", b"\xff")]
+                is_excused = received == expected[:1] and not world.is_calm_since(started_at - GRACE_SECONDS)
+                if received != expected and not is_excused:
+                    world.report("call-like", f"{target} has received {received} from {node}: {outcome.stdout}")
 
     async def wind_down(self) -> None:
         """Look on one node whose broker has run throughout."""
