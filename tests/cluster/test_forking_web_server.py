@@ -153,7 +153,8 @@ def test_an_order_is_one_trace_across_three_nodes(start: Start, tmp_path: Path) 
         terminate(worker)
         assert nodes[3].stop() == 0
 
-    spans = {span.id: span for span in read_spans(collector)}
+    loading_of_prices = "n1 CLIENT registry/ls"  # The web server opens its mirror at its start.
+    spans = {span.id: span for span in read_spans(collector) if str(span) != loading_of_prices}
     assert len({span.trace_id for span in spans.values()}) == 1, list(map(str, spans.values()))
     parents = {str(span): str(spans[span.parent_id]) if span.parent_id else None for span in spans.values()}
     assert parents.pop("n1 CLIENT shop/order") is None
