@@ -37,9 +37,12 @@ def test_each_kind_of_handler_works_with_each_library(node, tmp_path) -> None:
         def read_results() -> dict[str, object]:
             return {entry.key.removeprefix("/app/"): entry.value for entry in bus.registry.ls("/app/")}
 
-        for kind in ("method", "async_job", "isolated_job"):
-            with pytest.raises((covey.BadArguments, covey.JobFailed), match="greater than 0"):
-                send(bus, kind, ORDER | {"count": -5})
+        invalid_order = ORDER | {"count": -5}
+        with pytest.raises(covey.BadArguments, match="greater than 0"):
+            send(bus, "method", invalid_order)
+        for kind in ("async_job", "isolated_job"):
+            job = bus.queue(kind).put(invalid_order)
+            block_until(lambda job=job: "greater than 0" in str(job.info().error))
         for kind in KINDS:
             send(bus, kind, ORDER)
         block_until(lambda: len(read_results()) == len(KINDS))
