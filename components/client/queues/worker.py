@@ -65,7 +65,7 @@ LEASE_CHECK_SECONDS = 1.0
 """The time between the calls of `on_overdue`. The first comes at least this long before the lease can end."""
 
 LINGER_SECONDS = 0.003
-"""How long after an exchange or an early start the next exchange waits, so that it has the outcomes of quick jobs."""
+"""How long after an exchange an outcome waits for the other jobs, so that quick ones share the next exchange."""
 
 MAX_OUTCOME_BYTES = 128 * 1024
 """An exchange ends with the outcome that reaches this size."""
@@ -282,10 +282,8 @@ class Worker:
         """Wait for something to report or to take, or else until the lease needs renewing."""
         linger_until = self._loop.time() + LINGER_SECONDS
         await self._changed.until(self._is_exchange_due, RENEW_SECONDS)
-        if self._must_confirm:  # The job has only just started.
-            linger_until = self._loop.time() + LINGER_SECONDS
-        if self._must_confirm or self._claims.list_outcomes():
-            # The running jobs may end in a moment, and can then share the exchange.
+        if self._claims.list_outcomes() and not self._must_confirm:
+            # The other jobs may end in a moment, and can then share the exchange.
             await self._changed.until(lambda: not self._claims.list_running(), linger_until - self._loop.time())
 
     def _update_is_stuck(self) -> None:
