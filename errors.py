@@ -556,7 +556,7 @@ class Rejected(Refused):
 
 
 class QueueFull(Refused):
-    """The queues have reached their limit of bytes, queues or workers, or an application its part of one, so nothing
+    """The queues have reached their limit of bytes, queues or workers, or a grant its part of one, so nothing
     was added. Workers can still finish jobs. See `covey queue ls`, then start workers or remove jobs with
     `covey queue rm`."""
 

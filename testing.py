@@ -3,7 +3,7 @@
 `check_controller` validates a controller against its description as a node would, without a node or pytest. The pytest
 fixtures `node`, `cluster` and `clock` run nodes in-process on a virtual clock; enable them with `pytest_plugins =
 ["covey.testing"]`. The protocol simulator and the consistency checkers are exported here too.
-The fixture `live_node` runs a real daemon, for tests of applications. The fixture `apps` runs a `covey.App` on a
+The fixture `live_node` runs a real daemon, for tests of programs. The fixture `apps` runs a `covey.App` on a
 daemon that all tests share.
 
 `running_cluster` starts real daemons, which die with the test process. Each cluster has its own directory, loopback

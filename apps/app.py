@@ -1,4 +1,4 @@
-"""The application object, which only collects handlers. `copy` runs them."""
+"""The class `App`, which only collects handlers. `copy` runs them."""
 
 import os
 from collections.abc import Callable, Iterable

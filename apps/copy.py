@@ -246,7 +246,7 @@ class Copy:
 
         async def raise_if_final(error: covey.CoveyError) -> None:
             nonlocal has_warned, was_online
-            # The permissions of `applications` apply only once the node has joined its cluster. It may have done so
+            # Grants apply only once the node has joined its cluster. It may have done so
             # since the denial, so only a denial that follows the sight of an online node is final.
             is_early_denial = isinstance(error, covey.Denied) and not was_online
             if not (error.is_transient or is_early_denial):

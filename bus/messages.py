@@ -74,7 +74,7 @@ class Role(enum.IntEnum):
     """The sender's permissions. The broker derives them from the connection's uid; senders cannot set them."""
 
     LOOK = 0
-    """The read-only role."""
+    """The role of every local user, which sees only status."""
     OPERATOR = 1
     ADMIN = 2
     COMPONENT = 3
@@ -466,7 +466,7 @@ TAP_TOPIC = "bus.tap"
 TAPPED_TOPIC = "bus.tapped"
 """`{by, uid, filter, payload, last}`: a tap was attached."""
 GRANTS_TOPIC = "bus.grants"
-"""`{}`: the grants of applications have changed, so a component must forget those that it has fetched."""
+"""`{}`: the grants have changed, so a component must forget those that it has fetched."""
 
 CUT_TOPIC = "bus.cut"
 """`{out, into}`: the hosts to and from which a lab node blocks traffic."""

@@ -175,7 +175,7 @@ class KeyFile(Settings):
 
 
 class Roles(Settings):
-    """Local users and groups with more than read-only access. Root and the daemon's user are always admins."""
+    """Local users and groups who may do more than see status. Root and the daemon's user are always admins."""
 
     admin: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
         default=(), description="Users and groups with full access. Default: only root and the daemon's user."

@@ -528,7 +528,7 @@ class Client:
     ) -> None:
         """Publish an event on this node.
 
-        Requires the operator role or the topic in an application's `topics`; topics such as `registry.*` are reserved
+        Requires the operator role or the topic in a grant's `topics`; topics such as `registry.*` are reserved
         for components. Events are not acknowledged: a rejection is logged and counted, and `flush` or `close` raises
         Denied. If the broker has yet to read many earlier messages, this waits for room, and raises Overloaded after
         10 s. It never waits for a subscriber. A publisher in a tight loop should yield to the event loop regularly.
@@ -603,7 +603,7 @@ class Client:
         With `latest`, each read returns the newest event of a topic, and the topics take turns. The events that a slow
         reader skips do not count as `missed`.
 
-        Requires the operator role, or an application whose `topics` cover the whole pattern. Otherwise, and once that
+        Requires the operator role, or a grant whose `topics` cover the whole pattern. Otherwise, and once that
         permission is withdrawn, the subscription raises Denied.
         """
         self._check_process()

@@ -51,8 +51,8 @@ _inproc_names = itertools.count(1)
 class BrokerSettings(msgspec.Struct, frozen=True):
     """A broker's run directory, adapters (`address/prefix`), peer port and permissions.
 
-    `roles` maps uids to roles; root and the daemon's user are always admins. `grants` has the permissions of
-    applications, or is None until the DCM sends them. `reserved` names belong to components.
+    `roles` maps uids to roles; root and the daemon's user are always admins. `grants` has each uid's
+    grant, or is None until the DCM sends them. `reserved` names belong to components.
     `keys` selects curve mode, with a join port for `join_topics`. `lab` allows simulated partitions. Taps redact
     matches of the pattern `secret`, and the bodies of `hidden` topics. `built_in` names covey's own clients.
     """

@@ -196,12 +196,12 @@ class BrokerService:
 
     @verb(Role.COMPONENT)
     def know_grants(self, *, grants: dict[int, Grant] | None) -> None:
-        """Set what the users of applications may do, including for connected clients. None means unknown."""
+        """Set the grants of users, including for connected clients. None means unknown."""
         self._broker.local.set_grants(grants)
 
     @verb(Role.COMPONENT)
     def grant_of(self, *, uid: int, source: str) -> Grant | None:
-        """Return what a local caller may do as an application, or None if that is unknown. Called by registries."""
+        """Return a local caller's grant, or None if that is unknown. Called by registries."""
         router = self._broker.router
         if router.grants.by_uid is None:
             return None

@@ -21,5 +21,5 @@ async def fetch_grant(bus: Client, request: Request, *, reading: bool = False) -
         grant = await call_broker(bus, node=request.node or None).grant_of(uid=request.uid, source=source)
     if grant is None:
         # A lease's holder must keep retrying while its node rejoins. It retries after NoService, but not after Denied.
-        raise NoService("the caller's node does not know the cluster's applications yet", UNKNOWN_GRANTS_HINT)
+        raise NoService("the caller's node does not know the cluster's grants yet", UNKNOWN_GRANTS_HINT)
     return grant

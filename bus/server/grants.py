@@ -1,4 +1,4 @@
-"""What the users of applications may do without the operator role. Pure: no I/O.
+"""What grants let users do without the operator role. Pure: no I/O.
 
 Only the broker of a user's own node knows its grant, because a uid has no meaning elsewhere. Such a user keeps the
 read-only role, so whatever does not know about grants refuses it.
@@ -16,7 +16,7 @@ from covey.errors import Denied, NoService
 PatternField = Literal["locks", "services", "topics", "queues"]
 Field = Literal["keys", PatternField]
 
-UNKNOWN_GRANTS_HINT = "applications have no permissions until the node has joined; see `covey node show`"
+UNKNOWN_GRANTS_HINT = "grants do not apply until the node has joined; see `covey node show`"
 
 READ_ONLY_HINT = "this connection is read-only; open one without `read_only`"
 
@@ -25,7 +25,7 @@ OPEN_TOPICS = frozenset({"liveness.clock"})
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The union of the entries of `applications` that list a user.
+    """The union of the grants that list a user. `applications` has their names.
 
     `keys` has prefixes. The other permissions are patterns: a name, or the start of one followed by `*`.
     `read_only` marks the empty grant of a read-only connection.
@@ -51,11 +51,11 @@ class Grant(msgspec.Struct, frozen=True):
             return Denied(f"{action} needs the role operator, you have look", READ_ONLY_HINT)
         if not self.applications:
             hint = (
-                f"list the user in an entry of `applications` in the cluster file, with `{field}: [{missing!r}]`, "
+                f"give the user a grant under `applications` in the cluster file, with `{field}: [{missing!r}]`, "
                 "or in security.roles of the node file"
             )
             return Denied(f"{action} needs the role operator, you have look", hint)
-        message = f"{action} is not allowed for the application {', '.join(self.applications)}"
+        message = f"{action} is not allowed by the grant {', '.join(self.applications)}"
         return Denied(message, f"add {missing!r} to `applications.{self.applications[0]}.{field}` in the cluster file")
 
 
@@ -140,7 +140,7 @@ class Grants:
             return None
         action = f"reading the events of '{pattern}'"
         if pattern == "*" or self._is_reserved(pattern):  # No entry can list the topics of components.
-            hint = "list the user in `security.roles.operator` of the node file, or name an application's own topics"
+            hint = "list the user in `security.roles.operator` of the node file, or name only the topics of a grant"
             return Denied(f"{action} needs the role operator, you have look", hint)
         return None if matches_any(grant.topics, pattern) else self._refusal(grant, action, "topics", pattern)
 

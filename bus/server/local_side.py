@@ -116,7 +116,7 @@ class LocalSide:
         self.sockets.publisher.disconnect_forbidden()
 
     def set_grants(self, grants: Mapping[int, Grant] | None) -> None:
-        """Apply new permissions of applications, like `set_roles`."""
+        """Apply new grants, like `set_roles`."""
         self._router.grants.by_uid = grants
         self._outlet.send(self._router.publishing.publish_own(GRANTS_TOPIC, {}))
         self.set_roles(self._roles)

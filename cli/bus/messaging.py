@@ -197,7 +197,7 @@ def publish(topic: str, value: str | None, as_json: bool, durable: bool, event_i
     VALUE is a string unless --json is given, with a warning if it looks like JSON; `-` reads it from standard input.
     Without VALUE the body is null.
     The command returns once the broker has accepted the event, and requires the operator role or the topic in
-    an application's `topics`.
+    a grant's `topics`.
     """
     if "*" in topic:
         raise UsageError(f"cannot publish to the pattern {topic!r}", "name one topic, such as app.mode")
@@ -252,7 +252,7 @@ def subscribe(pattern: str, node: str | None, count: int | None) -> int:
     """Print the events of a topic, one per line.
 
     PATTERN is a topic, `name.*` for all topics below `name`, or `*`. Retained events come first. The command runs until
-    Ctrl-C, --count events, or an explicit --timeout (exit code 7). It requires the operator role, or an application
+    Ctrl-C, --count events, or an explicit --timeout (exit code 7). It requires the operator role, or a grant
     whose `topics` cover PATTERN. Lost events, as with a slow reader, are counted in a warning on standard error.
     Values that were sent as secrets are redacted.
     """

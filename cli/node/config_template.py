@@ -34,7 +34,7 @@ node:
   port: {port:<25} # cluster port; the next port accepts join requests
 security:
 {security}
-  roles: {{admin: [root]}}          # local users and groups; all others have read-only access
+  roles: {{admin: [root]}}          # local users and groups; all others see only status
 isolation: process                # process: one per component; inline: one per node, for small hosts
 liveness: {{interval: 1s}}          # heartbeat interval
 # cluster:                        # form or join a cluster at start, without join tokens

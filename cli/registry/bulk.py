@@ -245,7 +245,7 @@ async def _read_current(session: Session, keys: dict[str, Any]) -> dict[str, Reg
 
     if not keys:
         return {}
-    with suppress(Denied):  # An application may have each of the keys, but not their common prefix.
+    with suppress(Denied):  # A grant may cover each of the keys, but not their common prefix.
         return (await read_all(session, _common_prefix(keys)))[0]
     entries = {}
     for key in keys:

@@ -228,7 +228,7 @@ def check_hosted_node(connection: Connection, loop: asyncio.AbstractEventLoop | 
     if node_thread is threading.current_thread() and node_loop is not loop:
         raise UsageError(
             "a node of the `node` or `cluster` fixture cannot respond while the test's own thread waits for it",
-            "use the fixture `live_node` to test an application, or use `node.bus` inside `node.run`",
+            "use the fixture `live_node` to test a program, or use `node.bus` inside `node.run`",
         )
 
 

@@ -58,7 +58,7 @@ class Applications:
             raise QueueFull(f"the cluster has its limit of {limit} {subject}", hint)
         entry = self.find_entry(queue)
         if entry and by_entry[entry] >= free:
-            message = f"the application '{entry}' has its share of the cluster's {subject}"
+            message = f"the grant '{entry}' has its share of the cluster's {subject}"
             raise QueueFull(f"{message}: {by_entry[entry]} of {limit}", hint)
 
     def find_bound_entry(self, queue: str, share: Share) -> str | None:

@@ -60,11 +60,11 @@ def check_applications(usage: Iterable[EntryUsage]) -> list[covey.Finding]:
     """Report each entry of `applications` that is near its part of a limit, or as an error has reached it."""
     findings = []
     for entry, subject, used, limit in usage:
-        hint = "see `covey queue ls`, then remove what the application does not need"
+        hint = "see `covey queue ls`, then remove what the grant's users do not need"
         in_bytes = subject in ("jobs", "results")
         if in_bytes:
             hint = f"{hint}, {QUOTA_HINT}"
-        near = covey.check_limit(f"the {subject} of the application '{entry}'", used, limit, hint, in_bytes=in_bytes)
+        near = covey.check_limit(f"the {subject} of the grant '{entry}'", used, limit, hint, in_bytes=in_bytes)
         findings += [_as_full(each, f"{entry}.{subject}", used / limit) for each in near]
     return findings
 

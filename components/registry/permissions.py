@@ -1,6 +1,6 @@
-"""Checks what a role alone does not decide: the reads and writes of applications, and writes under reserved locks.
+"""Checks what a role alone does not decide: reads and writes under grants, and writes under reserved locks.
 
-An application may read what it may write. Every user may also read the hold, and what `status_keys.py` describes.
+A grant allows reading what it allows writing. Every user may also read the hold, and what `status_keys.py` describes.
 A method with `@checks_caller` also admits the read-only role, and must check such a caller with `Permissions`.
 """
 
@@ -47,7 +47,7 @@ _, _OPERATOR, _ADMIN, _COMPONENT = Role  # Looking up an enum member costs as mu
 
 
 def needs_check(role: Role, keys: Iterable[str] = ()) -> bool:
-    """Whether `Permissions` must check a write: any of an application, and an operator's under a reserved lock."""
+    """Whether `Permissions` must check a write: any under a grant, and an operator's under a reserved lock."""
     if role >= _ADMIN:
         return False
     if role < _OPERATOR:
@@ -126,7 +126,7 @@ class Permissions:
             for key in lease.keys:
                 _check_readable_key(grant, key)
         except Denied:
-            hint = f"add them to the user's entry of `applications` in the cluster file, or {_OPERATOR_HINT}"
+            hint = f"add them to the user's grant under `applications` in the cluster file, or {_OPERATOR_HINT}"
             raise Denied(f"lease {lease.lease} has keys or locks that you may not read", hint) from None
 
     async def check_keys(self, request: Request, keys: Sequence[str], compared: Iterable[str] = ()) -> str:
@@ -148,7 +148,7 @@ class Permissions:
         return None if request.role >= _OPERATOR else await fetch_grant(self._bus, request)
 
     async def check_lease(self, request: Request, lease: str = "") -> str:
-        """Check an application's use of a lease, and return the id under which it is deduplicated.
+        """Check the use of a lease under a grant, and return the id under which it is deduplicated.
 
         The keys of an existing `lease` must be allowed too: a uid may belong to another user on another node, and a
         lock must end when an edit of `applications` withdraws the permission for it.
@@ -175,7 +175,7 @@ class Permissions:
 
 
 def _scope_request_id(grant: Grant, request_id: str) -> str:
-    """Return an id that only these applications produce, on any node. Its length does not depend on their names."""
+    """Return an id that only these grants produce, on any node. Its length does not depend on their names."""
     if not request_id:
         return ""
     check_request_id(request_id)
@@ -184,8 +184,8 @@ def _scope_request_id(grant: Grant, request_id: str) -> str:
 
 
 def _check_own_lease(grant: Grant, request: Request, lease: LeaseDetails) -> None:
-    message = f"lease {lease.lease} does not belong to the application {', '.join(grant.applications)}"
-    hint = "an application may renew and revoke only its own leases"
+    message = f"lease {lease.lease} does not belong to this user of the grant {', '.join(grant.applications)}"
+    hint = "a grant lets its users renew and revoke only their own leases"
     if lease.uid != request.uid:
         raise Denied(f"{message}, but to user {lease.uid}", hint)
     try:

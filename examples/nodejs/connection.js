@@ -81,7 +81,7 @@ export class Connection extends EventEmitter {
 
   #handleRejection(topic, error) {
     if (topic !== "hello") throw new Error(`${topic}: ${error.message}`);
-    // A starting node does not know the permissions of applications yet.
+    // A starting node does not know the grants yet.
     console.error(`the broker refused this client, retrying: ${error.message}`);
     setTimeout(() => this.control("hello", this.#hello), HELLO_RETRY_MILLISECONDS);
   }

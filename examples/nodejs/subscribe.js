@@ -18,7 +18,7 @@ function isRepeat(envelope) {
 }
 
 const bus = new Connection(state);
-// With `since`, a restarted node holds the subscription until it knows the applications, instead of refusing it.
+// With `since`, a restarted node holds the subscription until it knows the grants, instead of refusing it.
 let lastSeenAt = null;
 bus.on("ready", () => {
   const since = lastSeenAt === null ? 0 : (Date.now() - lastSeenAt + 1) / 1000;

@@ -51,7 +51,7 @@ def test_the_errors_of_an_app_hide_its_secrets(nodes, tmp_path):
 @pytest.mark.skipif(os.geteuid() != 0, reason="an app that runs as the node's user needs no grants")
 def test_the_plan_warns_if_a_declared_app_loses_its_grants(nodes, tmp_path):
     node, wheel = start_nodes(nodes, isolation="process")[1], make_app(tmp_path, "1")
-    warning = "nobody loses its entry in `applications` at once"
+    warning = "nobody loses its grant at once"
 
     def run(*words):
         result = node.covey("cluster", *words)

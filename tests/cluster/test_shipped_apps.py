@@ -217,7 +217,7 @@ def test_the_plan_refuses_what_a_node_must_not_run_and_warns_of_missing_grants(n
     assert "on n1, `isolation: inline` allows no process for an app" in plan(on=inline)
     assert "win_amd64" in plan(package=foreign)
     assert "Run must be MODULE:NAME" in plan(Run="shop")
-    assert "runs as daemon, who has no entry in `applications`" in plan(User="daemon")
+    assert "runs as daemon, who has no grant in `applications`" in plan(User="daemon")
     assert "this host has no user 'no-such-user'" in plan(User="no-such-user")
     assert "warning" not in plan() + plan(User="root")
     by_hand = node.covey("resource", "define", "App", "Name=shop", "Run=shop:app", f"Package=sha256:{'0' * 64}")

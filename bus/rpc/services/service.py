@@ -82,7 +82,7 @@ def verb[Function: Callable[..., Any]](
 ) -> Callable[[Function], Function]:
     """Mark an RPC method for callers with at least `role`. `anywhere` also admits callers from other clusters.
 
-    An application counts as an operator for the services in its `calls` and `services`. `Role.LOOK` admits every local
+    A user counts as an operator for the `calls` and `services` of that user's grant. `Role.LOOK` admits every local
     user of every node, so give it only to methods that change nothing and return no data of users.
 
     A `read_only` method changes nothing, whatever its arguments. A read-only connection calls it with its user's role,
@@ -592,7 +592,7 @@ def check_caller(service: Service, method: Verb, envelope: Envelope, cluster_id:
         required, actual = method.role.name.lower(), role_of(envelope).name.lower()
         hint = "" if method.role is Role.COMPONENT else f"list the user in `security.roles.{required}` of the node file"
         if method.role is Role.OPERATOR and not is_component:
-            hint = f"add '{service.name}' to `calls` in the caller's entry of `applications` in the cluster file"
+            hint = f"add '{service.name}' to `calls` in the caller's grant, under `applications` in the cluster file"
         if envelope.reading_role >= method.role:
             hint = "this connection is read-only, and the method is not declared with `@covey.verb(read_only=True)`"
         raise Denied(f"'{service.name}.{method.name}' needs the role {required}, you have {actual}", hint)

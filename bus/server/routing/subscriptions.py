@@ -3,7 +3,7 @@
 The `Fanout` knows who has subscribed to what. A *remote* subscription is one to the events of another node. The broker
 makes it once for all its clients, over its own link to that node, and renews it whenever that link has been down.
 
-A node that is rejoining does not know the grants, so it can neither deliver an application's events nor tell that it
+A node that is rejoining does not know the grants, so it can neither deliver events under a grant nor tell that it
 must not. It *pauses* such a subscription, whether open or new: it renews it later as a client does after a
 reconnection, which reveals the losses.
 """

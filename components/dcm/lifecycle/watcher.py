@@ -218,13 +218,13 @@ class Watcher:
             await wait_for_event(bus.welcomed, delay)
 
     async def _follow_local_users(self) -> None:
-        """Look up the users of applications periodically, because accounts and groups change without an event."""
+        """Look up the users of grants periodically, because accounts and groups change without an event."""
         while True:
             await asyncio.sleep(USER_LOOKUP_SECONDS)
             try:
                 await self._local_node.broker.applications.configure_broker()
             except CoveyError as error:
-                log.debug("cannot send the permissions of applications to the broker: %s", error)
+                log.debug("cannot send the grants to the broker: %s", error)
 
     async def _audit_refused_connections(self) -> None:
         """Audit the connections that the broker refused. It reports each kind at a limited rate, with a count."""

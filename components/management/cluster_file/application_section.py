@@ -74,7 +74,7 @@ def _validate_pattern(text: str) -> str:
 def _validate_lock(text: str) -> str:
     if _overlap(text, f"{failover.LOCKS}*"):
         message = f"{quoted(text)} reaches the locks of failover services, '{failover.LOCKS}*'"
-        raise validation_error("bad_value", message, "begin with the application's name, as in 'shop.*'")
+        raise validation_error("bad_value", message, "begin with the grant's name, as in 'shop.*'")
     return text
 
 
@@ -109,7 +109,7 @@ def _list_field(description: str) -> Any:
 
 
 class ApplicationEntry(BaseModel, extra="forbid", frozen=True):
-    """What the users of an application may do besides reading status."""
+    """A grant: what its users may do besides seeing status."""
 
     users: Annotated[tuple[_Text, ...], PUBLIC] = Field(
         min_length=1,
@@ -156,7 +156,7 @@ class ApplicationSection(Section):
         if not changed:
             return
         if len(draft.after) > MAX_APPLICATIONS:
-            draft.error((), f"there would be {len(draft.after)} applications; the limit is {MAX_APPLICATIONS}")
+            draft.error((), f"there would be {len(draft.after)} grants; the limit is {MAX_APPLICATIONS}")
             return
         _check_patterns(draft, changed, await self._component_names())
         user_warnings = await asyncio.to_thread(self._check_users, changed)
@@ -191,11 +191,11 @@ class ApplicationSection(Section):
         warnings = []
         for name, entry in entries.items():
             for user in entry.users:
-                uids, subject = uids_of(user), f"the application {name} lists {quoted(user)}"
+                uids, subject = uids_of(user), f"the grant {name} lists {quoted(user)}"
                 if uids is None:
                     warnings.append(f"{subject}, but {self._local_node.name} has no such user or group")
                 elif uids & privileged:
-                    warnings.append(f"{subject}, whose role on {self._local_node.name} is not limited by the entry")
+                    warnings.append(f"{subject}, whose role on {self._local_node.name} is not limited by the grant")
         return warnings
 
 
@@ -215,15 +215,15 @@ def _warn_of_partial_segments(entries: dict[str, ApplicationEntry]) -> Iterator[
     for name, entry in entries.items():
         for prefix in entry.keys:
             if prefix.endswith(("-", "_", ".", ":")):
-                yield f"{prefix} of the application {name} does not cover {prefix}2: `keys` matches whole segments"
+                yield f"{prefix} of the grant {name} does not cover {prefix}2: `keys` matches whole segments"
 
 
 def _warn_of_shared_services(entries: dict[str, Any], changed: Iterable[str]) -> Iterator[str]:
-    """Warn of the services that two applications may serve, because either could receive the other's calls."""
+    """Warn of the services that two grants allow serving, because either's users could receive the other's calls."""
     for name, other in sorted({tuple(sorted(pair)) for pair in itertools.product(changed, entries)}):
         pairs = itertools.product(entries[name].get("services", ()), entries[other].get("services", ()))
         if name != other and (shared := next((max(pair, key=len) for pair in pairs if _overlap(*pair)), None)):
-            yield f"the applications {name} and {other} may both serve '{shared}'; `calls` allows only calling it"
+            yield f"the grants {name} and {other} both allow serving '{shared}'; `calls` allows only calling it"
 
 
 async def _online_nodes(local_node: LocalNode) -> list[int]:
@@ -253,7 +253,7 @@ class ApplicationPlanner(SectionPlanner):
             names, lambda node: call_dcm(self._bus, node=node, timeout=CATCH_UP_TIMEOUT_SECONDS).applications_catch_up()
         )
         return [
-            f"{names[number]} may still enforce the previous applications: {outcome.message}"
+            f"{names[number]} may still enforce the previous grants: {outcome.message}"
             for number, outcome in outcomes.items()
             if isinstance(outcome, CoveyError)
         ]

@@ -78,7 +78,7 @@ class JobAdmission:
             raise QueueFull("done jobs take twice their share of the registry's quota", _HINT)
         entry = self._applications.find_entry(queue)
         if entry and entry in self._applications.list_entries_with_too_many_done(results):
-            raise QueueFull(f"the done jobs of the application '{entry}' have filled its part of the quota", _HINT)
+            raise QueueFull(f"the done jobs of the grant '{entry}' have filled its part of the quota", _HINT)
 
     def _check_bytes(self, shares: list[Share], limit: int, queue: str, size: int, allowance: float) -> None:
         """Raise QueueFull unless a job fits beside what `shares` count, in `limit` and in its entry's part."""
@@ -93,7 +93,7 @@ class JobAdmission:
             taken = sum(self._applications.sum_by_entry(share.by_queue)[entry] for share in shares)
             part = part_of_share(expected, taken)
             if not part.admits(queue, size, allowance):
-                raise _full_error(f"the application '{entry}' has filled its", part, queue)
+                raise _full_error(f"the grant '{entry}' has filled its", part, queue)
 
 
 def _full_error(beginning: str, share: Share, queue: str) -> QueueFull:

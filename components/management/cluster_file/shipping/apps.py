@@ -98,13 +98,13 @@ class AppCheck:
         lacking_after = await asyncio.to_thread(_find_users_without_entry, present_apps, planned, hosts)
         for name, user in sorted(lacking_after - lacking_before):
             self._plan.warnings.append(
-                f"{user} loses its entry in `applications` at once, while resources/{name} may still run as that user, "
+                f"{user} loses its grant at once, while resources/{name} may still run as that user, "
                 "so its calls may fail and its running jobs may run twice; "
-                "keep the entry, and remove it in a later apply, once the app has stopped"
+                "keep the grant, and remove it in a later apply, once the app has stopped"
             )
         for name, user in sorted(await asyncio.to_thread(_find_users_without_entry, apps, planned, hosts)):
             self._plan.warnings.append(
-                f"resources/{name} runs as {user}, who has no entry in `applications`; "
+                f"resources/{name} runs as {user}, who has no grant in `applications`; "
                 "without one or a role, the app can offer no service and use no queue"
             )
 

@@ -28,7 +28,7 @@ def check_clients(clients: list[ClientStatus], node: int | None, node_name: str)
     """Warn of a node's unresponsive clients, and of nearly reached limits on clients, services and subscriptions."""
     # Each role may fill only a share of `MAX_CLIENTS`. The read-only role, LOOK, has the smallest share.
     lowest_limit = int(MAX_CLIENTS * ROLE_SHARES[Role.LOOK])
-    hint = "this is the limit for read-only users; `covey bus status` lists the clients"
+    hint = "this is the limit for users without a role; `covey bus status` lists the clients"
     yield from check_limit(f"the clients of {node_name}", len(clients), lowest_limit, hint, node=node)
     for client in clients:
         # A broker in a container cannot see the process ids of other containers.

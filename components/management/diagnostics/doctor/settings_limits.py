@@ -47,7 +47,7 @@ async def check_settings_limits(bus: Client) -> list[Finding]:
         *_check_size("declarations", declarations, MAX_SECTION_BYTES, PRUNE_HINT),
         *check_limit("pending removals", len(removals.items), MAX_DECLARATIONS, REMOVALS_HINT),
         *_check_size("pending removals", removals, MAX_VALUE_BYTES, REMOVALS_HINT),
-        *check_limit("applications", len(applications), MAX_APPLICATIONS, PRUNE_HINT),
+        *check_limit("grants", len(applications), MAX_APPLICATIONS, PRUNE_HINT),
         *_check_size("the names of owned entries", owners, MAX_VALUE_BYTES, PRUNE_HINT),
     ]
     for controller, journal in journals.items():

@@ -47,7 +47,7 @@ async def test_an_entry_gets_half_of_the_queues(node):
     await list_shop(node)
     async with covey.connect(node.state, name=AS_USER) as shop:
         assert await count_accepted(shop.queue(f"shop.{number}").put() for number in range(1000)) == 500
-        assert "the queues of the application 'shop'" in (await list_full(node))[0]
+        assert "the queues of the grant 'shop'" in (await list_full(node))[0]
         queues = call_queue(shop)
         for call in (
             shop.queue("shop.more").put(),
@@ -55,7 +55,7 @@ async def test_an_entry_gets_half_of_the_queues(node):
             queues.subscribe(queue="shop.more", topic="shop.a"),
             queues.exchange(queue="shop.more", worker="w", sequence=1),
         ):
-            with pytest.raises(covey.QueueFull, match="the application 'shop' has its share of the cluster's queues"):
+            with pytest.raises(covey.QueueFull, match="the grant 'shop' has its share of the cluster's queues"):
                 await call
         await shop.queue("shop.0").put()
     await node.bus.queue("blog").put()
@@ -83,5 +83,5 @@ async def test_an_entry_leaves_bytes_for_others_however_many_queues_it_fills(nod
                     await shop.queue(f"shop.{number}").put(body)
     stats = await call_queue(node.bus).stats()
     assert 0.5 < stats.bytes / stats.limit_bytes < 0.75
-    assert "the jobs of the application 'shop'" in (await list_full(node))[0]
+    assert "the jobs of the grant 'shop'" in (await list_full(node))[0]
     assert await count_accepted(node.bus.queue("blog").put(body) for _ in range(30)) == 30

@@ -425,7 +425,7 @@ async def test_an_application_writes_only_its_own_keys_and_locks(registry: Regis
             lease = (await call("lease_grant", ttl=60))["lease"]
             await call("txn", then=[put("/app/shop/a", 1), put(f"/app/locks/shop.x/{lease}", 1, lease=lease)])
             for key in ("/app/bank/a", f"/app/locks/bank/{lease}"):
-                with pytest.raises(errors.Denied, match="application shop"):
+                with pytest.raises(errors.Denied, match="grant shop"):
                     await call("put", key=key, value=1, lease=lease)
             await call("lease_revoke", lease=lease)
     assert await registry.keys() == {"/app/shop/a": 1}
@@ -534,8 +534,8 @@ async def test_an_application_is_told_that_a_lease_is_not_its_own(registry: Regi
     for node, uid in ((2, UID - 1), (1, UID)):
         async with application(registry.on(node), "shop", uid) as shop:
             for method in ("lease_renew", "lease_revoke"):
-                with pytest.raises(errors.Denied, match="does not belong to the application shop") as caught:
+                with pytest.raises(errors.Denied, match="does not belong to this user of the grant shop") as caught:
                     await shop(method, lease=lease)
-                assert "only its own leases" in caught.value.hint
+                assert "only their own leases" in caught.value.hint
                 assert "/app/mail/" not in caught.value.message
     assert await registry.keys() == {"/app/mail/a": 1}

@@ -1,4 +1,4 @@
-"""Each application's part of the limits that the dispatcher enforces, and the bound on remembered owners."""
+"""Each grant's part of the limits that the dispatcher enforces, and the bound on remembered owners."""
 
 from itertools import count, takewhile
 
@@ -79,7 +79,7 @@ def test_an_application_gets_half_of_the_workers_and_each_queue_its_first(machin
     monkeypatch.setattr(limits, "MAX_WORKERS", 8)
     for number in range(4):
         machine.exchange("shop.0", f"w{number}", 1)
-    with pytest.raises(covey.QueueFull, match="the application 'shop' has its share of the cluster's workers"):
+    with pytest.raises(covey.QueueFull, match="the grant 'shop' has its share of the cluster's workers"):
         machine.exchange("shop.0", "more", 1)
     for queue, worker in (("blog", "a"), ("blog", "b"), ("shop.1", "first")):
         machine.exchange(queue, worker, 1)
