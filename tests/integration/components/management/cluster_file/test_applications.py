@@ -264,7 +264,7 @@ def test_the_section_is_validated_planned_and_dumped(node: HostedNode) -> None:
     mail = {"users": ["root"], "keys": ["/app/mail", "/app/lock", "/app/mail-"], "services": ["shop.mail"]}
     warnings = node.run(apply(node.bus, {"applications": {"mail": mail}}, plan=True))["warnings"]
     for warning, words in zip(
-        warnings, ("not limited", "not cover /app/mail-2", "both serve 'shop.mail'"), strict=True
+        warnings, ("not limited", "not cover /app/mail-2", "allow serving 'shop.mail'"), strict=True
     ):
         assert words in warning
 
