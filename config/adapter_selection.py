@@ -54,6 +54,10 @@ class Selection(NamedTuple):
     missing: Mapping[str, str]
 
 
+STANDALONE_SELECTION = Selection(present=(), declared=("127.0.0.1/8",), missing={})
+"""A standalone node listens on no address. Its definition has this one, for the services that run on the node."""
+
+
 def entry_kind(entry: str) -> Literal["address", "subnet", "name"]:
     """Classify a valid entry."""
     if "/" not in entry:

@@ -20,16 +20,24 @@ from .loading.error_messages import as_yaml, validation_error
 from .loading.findings import Problem, quoted
 from .loading.fixes import Repair
 from .secrets.file_modes import source_of
+from .state_location import SYSTEM_STATE_DIR, USER_STATE_DIR, default_state_dir
 
 DEFAULT_PORT = 7400
-DEFAULT_STATE_DIR = "/var/lib/covey"
 GENERATED_KEY = "node.key"
 """The key file in the state directory of a node without `security.key`."""
 
 ENROLMENT_RECORD = "dcm/configuration/enrolment.json"
 """The file in the state directory that exists once the node has found its cluster."""
 
+GENERATED_IDENTITY = "dcm/identity.json"
+"""The file in the state directory that exists once the node has generated its host id."""
+
 MAX_SERVERS = 5
+
+GROWTH_HINT = (
+    "to let the cluster grow, write this host's name or address in `cluster.servers`, run `covey cluster secret new "
+    "cluster.secret`, add `secret: {file: cluster.secret}` to that section, and run `covey node reload`"
+)
 
 _HOST_NAME = re.compile(r"(?![0-9.]+\Z)(?=.{1,254}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}(?:\.|\Z))+")
 
@@ -96,7 +104,10 @@ class SecretFile(StrictModel):
 
 
 class ClusterSection(StrictModel):
-    """The cluster that this node bootstraps or enrols in."""
+    """The cluster that this node bootstraps or enrols in.
+
+    With `servers: [localhost]` and no secret, the node is standalone: it forms a cluster at once and admits nobody.
+    """
 
     name: Annotated[Name, AfterValidator(_reject_cluster_id), PUBLIC] = Field(
         description="Cluster name, with the same rules as a node name. No default.", examples=["prod"]
@@ -105,13 +116,14 @@ class ClusterSection(StrictModel):
         min_length=1,
         max_length=MAX_SERVERS,
         description="The registry servers: one to five host names or addresses, with :PORT if it differs from this "
-        "node's. Use the same list on every node. No default.",
+        "node's. Use the same list on every node. [localhost] without a secret is a cluster of this host alone. No "
+        "default.",
         examples=[["db1", "db2", "db3"]],
     )
     secret: SecretFile | None = Field(
         default=None,
-        description="The shared secret, created by `covey cluster secret new`. Required unless `enrol: false`. No "
-        "default.",
+        description="The shared secret, created by `covey cluster secret new`. Required unless `servers: [localhost]` "
+        "or `enrol: false`. No default.",
         examples=[{"file": "cluster.secret"}],
     )
     enrol: bool = Field(
@@ -122,15 +134,30 @@ class ClusterSection(StrictModel):
 
     @model_validator(mode="after")
     def _require_secret_for_enrolment(self) -> Self:
-        if self.enrol and self.secret is None:
+        if self.enrol and self.secret is None and not self.is_standalone:
             hint = "run `covey cluster secret new cluster.secret`, and add secret: {file: cluster.secret}"
+            if len(self.servers) == 1:
+                hint += "\nor write servers: [localhost], for a cluster of this host alone"
             repair = Repair(f"secret: {as_yaml({'file': 'cluster.secret'})}", how="add")
             raise validation_error("config.missing", "'cluster' has no 'secret'", hint, at_key=True, repair=repair)
         return self
 
+    @property
+    def is_standalone(self) -> bool:
+        """Whether the node forms a cluster by itself and admits no other node."""
+        return _is_standalone({"servers": list(self.servers), "secret": self.secret, "enrol": self.enrol})
+
     def endpoints(self, default_port: int) -> tuple[Server, ...]:
         """Return the servers in file order. `default_port` is this node's."""
         return tuple(parse_server(entry, default_port) for entry in self.servers)
+
+
+def _is_standalone(section: Any) -> bool:
+    """Return whether a `cluster:` section, of any shape, lists only localhost and has no secret."""
+    if not isinstance(section, dict) or section.get("secret") is not None or section.get("enrol") is False:
+        return False
+    servers = section.get("servers")
+    return isinstance(servers, list) and [str(entry).lower() for entry in servers] == ["localhost"]
 
 
 def default_node_name() -> str:
@@ -139,16 +166,40 @@ def default_node_name() -> str:
     return short if short and not short.isdecimal() else f"n{short}"
 
 
-def with_cluster_defaults(data: Any) -> Any:
-    """Add the name, adapters and key that a node file with a `cluster:` section may omit."""
+def with_cluster_defaults(data: Any, directory: Path) -> Any:
+    """Add the settings that a node file in `directory` may omit if it has a `cluster:` section."""
     if not isinstance(data, dict) or data.get("cluster") is None:
         return data
     node, security = data.get("node", {}), data.get("security", {})
     if isinstance(node, dict):
-        node = {"name": default_node_name(), "adapters": "auto", **node}
+        node = {"name": default_node_name(), "adapters": "auto", "state_dir": _choose_state_dir(data), **node}
+        data = {**data, "node": node}
+        if _generates_identity(data, directory):
+            node = {"identity": "generated", **node}
     if isinstance(security, dict) and security.get("mode") != "open":
         security = {"key": {"file": generated_key_path(data)}, **security}
     return {**data, "node": node, "security": security}
+
+
+def _choose_state_dir(data: Mapping[str, Any]) -> str:
+    """Return the default state directory. Only a standalone node creates the user's, and keeps it when it grows.
+
+    Any other node that cannot create the system's directory must fail, since it may be a container without its volume.
+    """
+    has_user_dir = os.path.lexists(resolve_path(USER_STATE_DIR, Path("/")))
+    return default_state_dir() if has_user_dir or _is_standalone(data["cluster"]) else SYSTEM_STATE_DIR
+
+
+def _generates_identity(data: Mapping[str, Any], directory: Path) -> bool:
+    """Return whether the host id is generated by default, as for a node that began as a standalone one.
+
+    A container has no machine id of its own. An edit of the `cluster:` section must not change an existing node's id.
+    """
+
+    def is_stored(name: str) -> bool:
+        return os.path.lexists(resolve_path(_state_path(data, name), directory))
+
+    return is_stored(GENERATED_IDENTITY) or (_is_standalone(data["cluster"]) and not is_stored(ENROLMENT_RECORD))
 
 
 def generated_key_path(data: Mapping[str, Any]) -> str:
@@ -161,7 +212,7 @@ def _state_path(data: Mapping[str, Any], name: str) -> str:
     state_dir = node.get("state_dir") if isinstance(node, dict) else None
     # An invalid state_dir has its own finding, so the default takes its place here.
     usable = isinstance(state_dir, str) and state_dir and "\0" not in state_dir
-    return os.path.join(os.curdir, str(state_dir) if usable else DEFAULT_STATE_DIR, name)  # noqa: PTH118
+    return os.path.join(str(state_dir) if usable else SYSTEM_STATE_DIR, name)  # noqa: PTH118
 
 
 def cluster_problems(data: Any, context: Mapping[str, Any]) -> Iterator[Problem]:

@@ -25,7 +25,6 @@ from pydantic import (
 
 from .cluster import (
     DEFAULT_PORT,
-    DEFAULT_STATE_DIR,
     GENERATED_KEY,
     ClusterSection,
     cluster_problems,
@@ -57,6 +56,7 @@ from .local_users import known_names, uids_of
 from .log import LogSection
 from .registry import RegistrySection, registry_problems
 from .secrets.file_modes import is_repairable_key, source_of
+from .state_location import SYSTEM_STATE_DIR, USER_STATE_DIR
 
 HostCheck = Callable[[Any, Mapping[str, Any]], Iterable[Problem]]
 """Checks a configuration against the host. The context contains the validated `config`."""
@@ -113,9 +113,10 @@ class NodeSection(Settings):
         examples=["n1"],
     )
     state_dir: Annotated[StateDirectory, PUBLIC] = Field(
-        default=as_written(DEFAULT_STATE_DIR),
+        default=as_written(SYSTEM_STATE_DIR),
         description="State directory, relative to this file. The socket path DIR/run/events.sock must fit in 107 "
-        "bytes. The default suits a system service.",
+        "bytes. The default suits a system service. If the user cannot create it, a standalone node uses "
+        f"{USER_STATE_DIR}, also after it has grown.",
         examples=["./n1"],
     )
     identity: Annotated[
@@ -134,13 +135,13 @@ class NodeSection(Settings):
         default=as_written("machine-id"),
         description="Source of the host id: machine-id, dmi, generated, {file: PATH}, {command: [program, argument]}, "
         "{value: TEXT}, or a plugin source. Default machine-id, which changes on reinstall. A container needs "
-        "generated.",
+        "generated, which is the default for a node that began as a standalone one.",
         examples=["machine-id"],
     )
     adapters: Annotated[Literal["auto"] | Annotated[tuple[Adapter, ...], Field(min_length=1)], PUBLIC] = Field(
         description="Addresses for cluster traffic: a list of ADDRESS/PREFIX entries (IPv4 or IPv6), subnets, "
-        "interface names or host names, or auto to detect them. Default with a `cluster` section: auto. No default "
-        "otherwise.",
+        "interface names or host names, or auto to detect them. Default with a `cluster` section: auto, with which a "
+        "standalone node listens on none. No default otherwise.",
         examples=[["127.1.0.1/16"]],
     )
     port: Annotated[int, Field(ge=1, le=65534), PUBLIC] = Field(
@@ -308,14 +309,14 @@ class NodeConfig(Settings, ConditionalDefaults):
     _is_default_name: bool = PrivateAttr(default=False)
 
     @staticmethod
-    def with_defaults(data: Any) -> Any:
+    def with_defaults(data: Any, directory: Path) -> Any:
         """Add the settings that a file with a `cluster` section may omit."""
-        return with_cluster_defaults(data)
+        return with_cluster_defaults(data, directory)
 
     @staticmethod
     def suggest_default(path: tuple[str | int, ...]) -> str:
         """Return a hint to add a `cluster` section if that would give the missing key at `path` a default, or ""."""
-        cluster_defaults = with_cluster_defaults({"cluster": {}})
+        cluster_defaults = with_cluster_defaults({"cluster": {}}, Path.cwd())
         if _get_nested(cluster_defaults, *map(str, path)) is None:
             return ""
         return "add a 'cluster:' section (name, servers, secret)"
@@ -349,6 +350,16 @@ class NodeConfig(Settings, ConditionalDefaults):
         key = self.security.key
         in_state_dir = key is not None and key.file == self.node.state_dir / GENERATED_KEY
         return self.cluster is not None and self.security.mode == "curve" and in_state_dir
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether the node forms a cluster by itself and admits no other node."""
+        return self.cluster is not None and self.cluster.is_standalone
+
+    @property
+    def needs_no_address(self) -> bool:
+        """Whether the node listens on no address, as long as its cluster has no other node."""
+        return self.is_standalone and self.node.adapters == "auto"
 
     @property
     def directory(self) -> Path:
@@ -539,7 +550,7 @@ def _uninstalled_plugins(
 
 def _look_up_on_node(check: str, data: Any, context: Mapping[str, Any]) -> Collection[str]:
     """Return the names that a function among the `Checks` finds in the file's state directory."""
-    state_dir = _get_nested(data, "node", "state_dir") or DEFAULT_STATE_DIR
+    state_dir = _get_nested(data, "node", "state_dir") or SYSTEM_STATE_DIR
     lookup: Callable[[Path], Collection[str]] | None = context.get(check)
     if lookup is None or not isinstance(state_dir, str) or "\0" in state_dir:
         return ()

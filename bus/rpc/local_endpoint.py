@@ -5,14 +5,13 @@ import socket as sockets
 from pathlib import Path
 
 from covey.bus.transport.free_descriptors import require_descriptors
+from covey.config.state_location import default_state_dir
 from covey.errors import NoDaemon, not_run
-
-DEFAULT_STATE = "/var/lib/covey"
 
 
 def resolve_state(state: str | os.PathLike[str] | None) -> Path:
     """Return this state directory, or the default one. A leading `~` is the home directory, as in a node file."""
-    written = state or os.environ.get("COVEY_STATE") or DEFAULT_STATE
+    written = state or os.environ.get("COVEY_STATE") or default_state_dir()
     return Path(os.path.expanduser(written))  # noqa: PTH111 (Path raises for unknown users)
 
 

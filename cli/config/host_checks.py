@@ -42,7 +42,8 @@ def check_host(values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:
         yield Problem(("node", "state_dir"), "doctor.state_dir", message, "choose another directory or user")
     if lock_holder(Layout(directory).lock):
         return  # The node is running and holds its own ports.
-    yield from _check_adapters(config)
+    if not config.needs_no_address:
+        yield from _check_adapters(config)
 
 
 def check_node_name(_values: Any, context: Mapping[str, Any]) -> Iterator[Problem]:

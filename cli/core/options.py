@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from covey.config.state_location import SYSTEM_STATE_DIR, USER_STATE_DIR
 
 if TYPE_CHECKING:
     Converter = click.ParamType[Any]
 else:
     Converter = click.ParamType  # Older versions of click cannot be subscripted.
 
-DEFAULT_STATE_DIR = "/var/lib/covey"
 OUTPUT_FORMATS = ("table", "json", "yaml")
 
 
@@ -84,7 +84,7 @@ def global_options() -> tuple[click.Parameter, ...]:
         GlobalOption(
             ["--state"],
             metavar="DIR",
-            help=f"State directory of the local node (default: $COVEY_STATE or {DEFAULT_STATE_DIR}).",
+            help=f"State directory of the local node (default: $COVEY_STATE, {SYSTEM_STATE_DIR} or {USER_STATE_DIR}).",
             shell_complete=click.Path(file_okay=False).shell_complete,
         ),
         GlobalOption(["--timeout"], type=DURATION, metavar="TIME", help="How long to wait for a result, e.g. 10s."),

@@ -8,9 +8,10 @@ from typing import Any
 import click
 from covey.cli.core.command_types import standalone_command
 from covey.cli.core.file_arguments import NamedPath
-from covey.cli.core.options import DEFAULT_STATE_DIR, Settings, settings
+from covey.cli.core.options import Settings, settings
 from covey.cli.core.output import Block, Table
 from covey.cli.core.session import print_local_result
+from covey.config.state_location import SYSTEM_STATE_DIR
 from covey.errors import CoveyError, Refused
 
 SYSTEM_NODE_FILE = Path("/etc/covey/node.yaml")
@@ -81,7 +82,7 @@ def _with_state_of(node_file: Path | None, options: Settings) -> Settings:
 
 def _find_node_file(state_dir: Path) -> Path | None:
     beside = Path(f"{state_dir.absolute()}.yaml")
-    candidates = [beside, SYSTEM_NODE_FILE] if state_dir == Path(DEFAULT_STATE_DIR) else [beside]
+    candidates = [beside, SYSTEM_NODE_FILE] if state_dir == Path(SYSTEM_STATE_DIR) else [beside]
     return next(filter(os.path.isfile, candidates), None)
 
 

@@ -169,7 +169,7 @@ async def main(
             status.other_clusters.report_arrivals(),
             mover.run(),
             relocator.run(),
-            AdapterMonitor(local_node, relocator.host_changed).run(),
+            AdapterMonitor(rpc, relocator.host_changed).run(),
             features.advertise(),
             reload.reload_on_request(spawner.reload),
             Enroller(rpc, enrolment, definer, member_search).run(),
@@ -189,7 +189,7 @@ async def main(
 
 def _list_server_endpoints(config: Any, port: int) -> Sequence[tuple[str, int]]:
     section = getattr(config, "cluster", None)
-    return section.endpoints(port) if section else ()
+    return section.endpoints(port) if section and not section.is_standalone else ()
 
 
 def _create_plugin_list(manager: PluginManager, local_node: LocalNode) -> PluginList:

@@ -355,7 +355,8 @@ class ReloadHandlers:
         self._plugins.code.note(each for each in installed if (each.group, each.name) in changes.plugins)
         self._settings.cluster_controllers = entries
         self._settings.configure(config)
-        self._rpc.on_reload()
+        for notify in self._rpc.on_reload:
+            notify()
         self._host.configure(restart=changes.affected(COMPONENTS))
         reach_step("f2", self._local_node)
         if any(name.startswith("security.") for name in changes.settings):

@@ -1,5 +1,6 @@
 """Lets a model make required keys optional, depending on the rest of the file."""
 
+from pathlib import Path
 from typing import Any
 
 
@@ -7,8 +8,8 @@ class ConditionalDefaults:
     """Base for models whose defaults depend on other settings."""
 
     @staticmethod
-    def with_defaults(data: Any) -> Any:
-        """Return a file's plain data, which may have any shape, with the omitted values added."""
+    def with_defaults(data: Any, directory: Path) -> Any:
+        """Return the plain data, of any shape, of a file in `directory`, with the omitted values added."""
         return data
 
     @staticmethod

@@ -152,7 +152,8 @@ def _validate_tree[M: BaseModel](
     """Validate a tree once, adding its errors to `locator`."""
     keep_marked(root, model)
     with_defaults = model.with_defaults if issubclass(model, ConditionalDefaults) else ConditionalDefaults.with_defaults
-    results = list(check(with_defaults(plain(root)), context)) if check is not None else []
+    directory = context.get("folder", FilePath())
+    results = list(check(with_defaults(plain(root), directory), context)) if check is not None else []
     for result in results:
         if isinstance(result, Part):
             keep_marked(root, result.model, result.path)
@@ -164,7 +165,7 @@ def _validate_tree[M: BaseModel](
             locator.add_problem(result)
             return None
     context["written"] = plain(root)
-    values = with_defaults(context["written"])
+    values = with_defaults(context["written"], directory)
     instance = None
     try:
         instance = model.model_validate_json(json.dumps(values), strict=True, context=context)

@@ -334,9 +334,12 @@ def broker_settings(config: Any, plugins: PluginManager) -> BrokerSettings:
     check_peer_credentials(directory)
     reserved = [plugin.name for plugin in plugins.candidates("covey.components")]
     curve = config.security.mode == "curve"
+    adapters: tuple[str, ...] = ()
+    if not config.needs_no_address:
+        adapters = usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present
     return BrokerSettings(
         folder=str(directory),
-        adapters=usable_addresses(config.node.adapters, loopback_only=not curve or config.lab).present,
+        adapters=adapters,
         port=config.node.port,
         roles=roles_by_uid(config),
         grants=None,

@@ -43,7 +43,7 @@ class Announcer:
         """Run until cancelled. Slow lookups do not delay the announcements."""
         self._listed = {}
         async with asyncio.TaskGroup() as tasks:
-            for server in section.endpoints(self._local_node.port):
+            for server in () if section.is_standalone else section.endpoints(self._local_node.port):
                 tasks.create_task(self._keep_resolving(server))
             while True:
                 if cluster_id := self._state.snapshot(section).defined:

@@ -62,7 +62,8 @@ class Enroller:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        self._rpc.on_reload = self._wakeup.set
+        self._rpc.on_reload.append(self._wakeup.set)
+        self._local_node.host.on_new_selection = self._wakeup.set
         self._rpc.other_clusters = self._other_clusters
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -147,7 +148,7 @@ class Enroller:
     def _respond(self, hello: Hello, sender: str) -> Greeting | Rejection:
         """Answer a `Hello`. Only a sender that proves the secret learns this node's status."""
         section = self._state.section
-        if section is None or not section.enrol:
+        if section is None or not section.enrol or section.is_standalone:
             response: Greeting | Rejection = Rejection(hello.nonce, "closed")
         else:
             status = self._machine.status(self._state.snapshot(section), self._local_node.key)

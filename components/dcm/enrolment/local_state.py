@@ -109,6 +109,7 @@ class LocalState:
         return LocalSnapshot(
             name=section.name,
             enrol=section.enrol,
+            standalone=section.is_standalone,
             defined=defined,
             recorded=recorded,
             pending=bool(local_node.clusters.pending),

@@ -13,6 +13,8 @@ Invariants (INV-40 to INV-44 in docs/internals/invariants.md):
    cluster does not create the next one.
 3. A node that has a definition never applies, so enrolment cannot undo a move or bring it online.
 4. A listed node makes itself a registry server once per definition, so a removal by an administrator lasts.
+5. A standalone node, whose file lists only localhost and has no secret, is the exception to 1: it bootstraps without
+   asking anybody. That splits nothing, because it admits nobody. It never applies, and never promotes itself.
 
 `node/crash_points.py` defines the labels e1 to e8, which are logged steps and crash-injection points.
 """
@@ -60,6 +62,7 @@ class LocalSnapshot(msgspec.Struct, frozen=True):
     online: bool = False
     server: bool = False
     promoted: bool = False
+    standalone: bool = False
 
     @property
     def holds(self) -> str:
@@ -253,7 +256,7 @@ class Applicant:
             if local.recorded != local.defined or (local.server and not local.promoted):
                 return [*self._report(""), Record(local.defined, local.server)]
             # A member surveys only to learn whether it is listed and must become a registry server.
-            if local.promoted or self._unlisted or not local.online:
+            if local.promoted or local.standalone or self._unlisted or not local.online:
                 return self._idle()
             return []
         if local.problem:
@@ -267,6 +270,8 @@ class Applicant:
     def _on_surveyed(self, local: LocalSnapshot, survey: Surveyed) -> list[Effect]:
         """Choose this round's action: a member may promote itself, and any other node applies if it can."""
         self._consent, probes = "", survey.probes
+        if local.standalone:
+            return self._decide_standalone(local, survey)
         if local.defined:
             if any(probe.own for probe in probes):
                 return [Promote()]
@@ -297,6 +302,15 @@ class Applicant:
             return [Record(status.cluster_id)]
         self._attempts += 1
         return [Apply(server, status, any(probe.own for probe in probes))]
+
+    def _decide_standalone(self, local: LocalSnapshot, survey: Surveyed) -> list[Effect]:
+        """Bootstrap, unless this node or etcd has a cluster already."""
+        if local.holds:
+            return self._wait(f"an administrator: this node {local.holds}")
+        if survey.stored:
+            subject = "an administrator" if survey.abandoned else "a usable etcd"
+            return self._wait(f"{subject}: {survey.stored}")
+        return [Bootstrap()]
 
     def _decide_without_member(
         self, local: LocalSnapshot, survey: Surveyed, others: Sequence[ServerProbe], heard: Sequence[ServerProbe]

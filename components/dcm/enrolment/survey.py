@@ -41,6 +41,9 @@ class Surveyor:
 
     async def survey(self, section: ClusterSection, instance: str) -> Surveyed:
         """Ask all addresses at once. Raises SecretFileError unless this node is a member, which needs no secret."""
+        if section.is_standalone:
+            stored, abandoned = await self._check_etcd(section.name)
+            return Surveyed((), stored=stored, abandoned=abandoned)
         defined = bool(self._state.snapshot(section).defined)
         secrets = self._state.readable_secrets() if defined else self._state.load_secrets()
         servers = section.endpoints(self._local_node.port)

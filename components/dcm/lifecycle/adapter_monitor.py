@@ -4,12 +4,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
+from covey.bus.rpc.timing.wakeups import wait_for_event
 from covey.bus.server.interface import call_broker
 from covey.bus.threads import run_detached
-from covey.components.dcm.node.state import LocalNode
 from covey.components.system.host_addresses import non_loopback
 from covey.config.adapter_selection import Selection, is_fixed
 from covey.errors import CoveyError
+
+from .rpc_context import RpcContext
 
 log = logging.getLogger(__name__)
 
@@ -20,13 +22,15 @@ SCAN_INTERVALS_SECONDS = (1.0, 5.0)
 class AdapterMonitor:
     """Keeps `LocalHost.selection` up to date. `on_change` receives the old and the new value."""
 
-    def __init__(self, local_node: LocalNode, on_change: Callable[[Selection, Selection], None]) -> None:
-        self._local_node = local_node
+    def __init__(self, rpc: RpcContext, on_change: Callable[[Selection, Selection], None]) -> None:
+        self._local_node = local_node = rpc.local_node
         self._on_change = on_change
         self._adapters = local_node.settings.config.node.adapters
         # Without CURVE any host could connect, and a lab is not meant to be reached from outside.
         self._loopback_only = not local_node.curve or local_node.settings.sections["lab"]
         self._problem = ""
+        self._wakeup = asyncio.Event()
+        rpc.on_reload.append(self._wakeup.set)  # A reload can give a standalone node its addresses.
 
     async def run(self) -> None:
         """Scan until cancelled. Nothing needs watching once all of a fixed list is bound."""
@@ -35,7 +39,9 @@ class AdapterMonitor:
         # The broker started earlier, and may have seen fewer addresses.
         bound = await self._bind(local_node.host.selection)
         while not (bound and is_fixed(self._adapters) and not local_node.host.selection.missing):
-            await asyncio.sleep(SCAN_INTERVALS_SECONDS[bound and not local_node.host.selection.missing])
+            is_complete = bound and not local_node.host.selection.missing
+            await wait_for_event(self._wakeup, SCAN_INTERVALS_SECONDS[is_complete])
+            self._wakeup.clear()
             try:
                 selection = await run_detached(lambda: local_node.host.scan_adapters(local_node.replica), "adapters")
             except OSError as error:
@@ -48,6 +54,7 @@ class AdapterMonitor:
             if (selection != old or not bound) and (bound := await self._bind(selection)):
                 _log_changes(old.missing, selection)
                 local_node.host.selection = selection
+                local_node.host.on_new_selection()
                 self._on_change(old, selection)
         # The DCM shuts down when any of its tasks returns, so this one waits to be cancelled.
         await asyncio.Event().wait()

@@ -36,7 +36,7 @@ class RpcContext:
         """What enrolment is waiting for, if anything."""
         self.other_clusters: Callable[[], list[str]] = list
         """Describes the nodes that have announced another cluster with the name and secret of this node's."""
-        self.on_reload: Callable[[], None] = lambda: None
+        self.on_reload: list[Callable[[], None]] = []
 
     @asynccontextmanager
     async def audited(self, request: Request, action: str, **details: Any) -> AsyncIterator[dict[str, Any]]:

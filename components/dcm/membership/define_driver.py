@@ -26,7 +26,7 @@ from covey.components.dcm.definitions import Clusters, IssuedToken, NodeDefiniti
 from covey.components.dcm.endpoints import join_endpoint, join_endpoints, other_join_endpoints
 from covey.components.dcm.join_token import NONCE_BYTES, Token
 from covey.components.dcm.lifecycle.driver import Daemon
-from covey.components.dcm.messages import Prepared, Resolve
+from covey.components.dcm.messages import Knock, Prepare, Prepared, Resolve
 from covey.components.dcm.node.cluster_queries import (
     decode_define_message,
     online_members,
@@ -98,6 +98,7 @@ class DefineDriver:
 
     async def define(self, request: DefineRequest) -> tuple[NodeDefinition, tuple[Finding, ...]]:
         """Define a node and return it with the preflight warnings. On failure, roll back and raise."""
+        self._local_node.refuse_if_standalone("it admits no other node")
         if self._local_node.curve and (request.token is None or not request.token.key):
             raise TokenNeeded(
                 f"a join token is required to define the node at {request.address}, because this cluster is encrypted",
@@ -323,6 +324,8 @@ class DefineDriver:
         except Denied:
             await self.audit_rejection("not_yours", caller_key)
             raise
+        if isinstance(message, Knock | Prepare):
+            self._local_node.refuse_if_standalone("it joins no other cluster")
         facts = await asyncio.to_thread(self._node_facts, message)
         request_id = next(self._request_ids)
         self._responses[request_id] = asyncio.get_running_loop().create_future()

@@ -21,6 +21,7 @@ class TokenIssuer:
 
     async def issue(self, lifetime: float) -> Token:
         """Issue and persist a token that is valid for `lifetime` seconds."""
+        self._local_node.refuse_if_standalone("it joins no other cluster")
         minimum, _, maximum = TOKEN_LIFETIME_SECONDS
         if not minimum <= lifetime <= maximum:
             raise UsageError(f"invalid join token lifetime: {lifetime:g} s", "use 1m to 7d; the default is 1h")

@@ -1,28 +1,32 @@
 """What this node knows about its host: the host's id, and the addresses at which it listens."""
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from covey.components.dcm.definitions import Replica
 from covey.components.dcm.identity.sources import read_original_id
 from covey.components.system.host_addresses import scan_addresses
-from covey.config.adapter_selection import Selection
+from covey.config.adapter_selection import STANDALONE_SELECTION, Selection
 from covey.config.host_port import endpoint
 from covey.errors import CoveyError
 from covey.plugins.hookspecs import IdentitySource
+
+from .local_settings import LocalSettings
 
 
 class LocalHost:
     """The host's id and addresses, as they were last read."""
 
-    def __init__(self, config: Any, state_dir: Path, sources: dict[str, IdentitySource]) -> None:
+    def __init__(self, settings: LocalSettings, state_dir: Path, sources: dict[str, IdentitySource]) -> None:
         self.sources = sources
         self.original_id: str | None = None
         self.original_id_problem = ""
-        self._node_section = config.node
+        self._settings = settings
+        self._node_section = settings.config.node
         self._state_dir = state_dir
         self.selection = self.scan_adapters(None)
         """What `node.adapters` matches on this host; `AdapterMonitor` keeps it up to date."""
+        self.on_new_selection: Callable[[], None] = lambda: None
 
     def read_original_id(self) -> str | None:
         """Read this host's id from its identity source; return None on failure. Blocks."""
@@ -38,7 +42,16 @@ class LocalHost:
 
     def scan_adapters(self, replica: Replica | None) -> Selection:
         """Look up what `node.adapters` matches on this host now. Blocks."""
+        # The other nodes of a cluster that has grown must still reach this one if its file is reverted.
+        has_peers = replica is not None and len(replica.nodes.nodes) > 1
+        if self._settings.config.needs_no_address and not has_peers:
+            return STANDALONE_SELECTION
         return scan_addresses(self._node_section.adapters, replica.node.hosts() if replica else ())
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether other nodes are meant to reach this one. A standalone node listens on no address by default."""
+        return self.selection != STANDALONE_SELECTION
 
     def addresses(self) -> tuple[str, ...]:
         """Return this node's addresses as ADDRESS/PREFIX, including configured ones that are absent now."""

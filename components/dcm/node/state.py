@@ -35,7 +35,8 @@ from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.boot_log import BootLog
 from covey.components.dcm.storage.layout import ClusterLayout, Layout
 from covey.components.dcm.storage.store import Store
-from covey.errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, from_wire
+from covey.config.cluster import GROWTH_HINT
+from covey.errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, Refused, from_wire
 from covey.plugins.hookspecs import IdentitySource
 
 from .broker_settings import BrokerSettings
@@ -76,7 +77,7 @@ class LocalNode:
         self.problem = ""
         self.problem_code = ""
         self.settings = LocalSettings(config)
-        self.host = LocalHost(config, self.layout.state_dir, sources)
+        self.host = LocalHost(self.settings, self.layout.state_dir, sources)
         self.broker = BrokerSettings(bus, self.settings)
         self.curve = str(config.security.mode) == "curve"
         self.key = load_keys(config.security.key.file).public if self.curve else ""
@@ -142,6 +143,15 @@ class LocalNode:
                 )
             raise NotDefined("this node is in no cluster", hint)
         return self.replica
+
+    def refuse_if_standalone(self, consequence: str) -> None:
+        """Raise Refused if this node is standalone.
+
+        Such a node bootstraps without asking anybody, so once wiped it would split any cluster that it had shared.
+        """
+        if self.settings.config.is_standalone:
+            message = f"this node's file has `servers: [localhost]` and no secret, so {consequence}"
+            raise Refused(message, GROWTH_HINT)
 
     @property
     def cluster_id(self) -> str:

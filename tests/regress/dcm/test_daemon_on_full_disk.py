@@ -44,7 +44,13 @@ def local_node(tmp_path: Path) -> LocalNode:
         name="n2", labels={}, port=7400, adapters=("127.1.0.2/16",), identity=SimpleNamespace(value="x")
     )
     config = SimpleNamespace(
-        node=node, security=SimpleNamespace(mode="open"), liveness={}, controllers={}, is_default_name=False
+        node=node,
+        security=SimpleNamespace(mode="open"),
+        liveness={},
+        controllers={},
+        is_default_name=False,
+        is_standalone=False,
+        needs_no_address=False,
     )
     node_state = LocalNode(config, tmp_path, Bus(), {})  # type: ignore[arg-type]
     node_state.store.make_cluster(CLUSTER)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from covey.config.expressions.expression import parse
@@ -135,7 +136,7 @@ class FileWithConditions(BaseModel, ConditionalDefaults):
     """Base for the files in which a built-in condition needs only the settings to change."""
 
     @staticmethod
-    def with_defaults(data: Any) -> Any:
+    def with_defaults(data: Any, directory: Path) -> Any:
         return with_built_in_settings(data)
 
 

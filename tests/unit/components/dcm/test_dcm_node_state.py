@@ -44,7 +44,14 @@ def make_local_node(directory: Path, bus: Bus | None = None) -> LocalNode:
     node = SimpleNamespace(name="n2", labels={}, port=7400, adapters=("127.1.0.2/16",), identity=identity)
     security = SimpleNamespace(mode="open")
     config = SimpleNamespace(
-        cluster=None, node=node, security=security, liveness={"interval": 1.0}, controllers={}, is_default_name=False
+        cluster=None,
+        node=node,
+        security=security,
+        liveness={"interval": 1.0},
+        controllers={},
+        is_default_name=False,
+        is_standalone=False,
+        needs_no_address=False,
     )
     return LocalNode(config, directory, bus or Bus(), {})  # type: ignore[arg-type]
 

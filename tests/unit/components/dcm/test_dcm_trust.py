@@ -78,7 +78,15 @@ def make_local_node(directory: Path, bus: Bus | None = None, key: Path | None = 
     identity = SimpleNamespace(source="value", value="id-2")
     section = SimpleNamespace(name="n2", labels={}, port=7400, adapters=("127.1.0.2/16",), identity=identity)
     security = SimpleNamespace(mode="curve" if key else "open", key=SimpleNamespace(file=key))
-    config = SimpleNamespace(node=section, security=security, liveness={}, controllers={}, is_default_name=False)
+    config = SimpleNamespace(
+        node=section,
+        security=security,
+        liveness={},
+        controllers={},
+        is_default_name=False,
+        is_standalone=False,
+        needs_no_address=False,
+    )
     local_node = LocalNode(config, directory, bus or Bus(), {})  # type: ignore[arg-type]
     local_node.load()
     return local_node
