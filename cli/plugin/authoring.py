@@ -45,7 +45,7 @@ def new(kind: str, name: str, cls: str | None, scope: Literal["node", "cluster"]
 
     The generated package passes `covey plugin test`. Inside an existing package, `new controller` adds a controller,
     or adds a class if controller NAME exists. Existing content is never overwritten, except that --scope cluster
-    raises the description's format to 5.
+    raises the description's format to 6.
     """
     from covey.controllers.kit import component_scaffold, middleware_scaffold, scaffold, templates
 

@@ -96,36 +96,42 @@ PACKAGE = Template('''\
 CONTROLLER = Template('''\
 """$title: discovers, reads and controls $cls resources."""
 
-from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
+from uuid import uuid7
 
-from covey import Controller, Found, Resource, action
+from covey import Controller, Found, Resource, action, setup
 
 
 class $title(Controller):
-    """Implements the classes in $module.yaml. Methods may be sync or async."""
+    """Each resource is a folder in self.node.data, this plugin's private directory."""
 
     description = "$module.yaml"
 
-    def __init__(self) -> None:
-        self.resets: Counter[str] = Counter()
+    @setup
+    def create_sample(self) -> None:
+        (self.node.data / "first").mkdir(exist_ok=True)
 
     def discover(self) -> Iterator[Found]:
-        """Yield every existing resource. Omitted resources are marked as gone."""
-        yield Found("$cls", key={"Name": "first"})
+        """Yield every resource that exists."""
+        for folder in self.node.data.glob("*/"):
+            yield Found("$cls", key={"Name": folder.name})
 
     def read(self, resource: Resource) -> dict[str, object]:
-        """Return the current dynamic attributes of a resource."""
-        return {"Resets": self.resets[resource.id]}
+        """Return the dynamic attributes of a resource."""
+        files = list(self.folder(resource).glob("*"))
+        return {"Files": len(files)}
 
-    @action("$cls", "Reset")
-    def reset(self, resource: Resource) -> None:
-        """Reset the resource."""
-        self.resets[resource.id] += 1
+    @action("$cls", "Add")
+    def add(self, resource: Resource, *, Text: str) -> None:
+        (self.folder(resource) / f"{uuid7()}.txt").write_text(Text)
+
+    def folder(self, resource: Resource) -> Path:
+        return self.node.data / str(resource.key["Name"])
 ''')
 
 DESCRIPTION = Template("""\
-covey: 6
+covey: 6  # the version of this format
 controller: $name
 classes:
 """)
@@ -133,15 +139,18 @@ classes:
 CLASS = Template("""\
   $cls:
     version: 1
-    summary: One $cls of this node.
-    key: [Name]
+    summary: A folder of text files.
+    key: [Name]             # what identifies a resource
+    discover: {every: 5m}   # how often discover() reports the persistent attributes
+    poll: {every: 30s}      # how often read() reports the dynamic ones
     attributes:
-      Name:   {type: string, kind: persistent, summary: Unique name.}
-      Resets: {type: uint64, kind: dynamic, summary: Number of resets since the controller started.}
+      Name:  {type: string, kind: persistent, summary: Name of the folder.}
+      Files: {type: uint64, kind: dynamic, summary: Number of files.}
     actions:
-      Reset: {summary: Reset the resource., deadline: 10s, effects: [Resets]}
-    discover: {every: 5m}
-    poll: {every: 30s}
+      Add:
+        summary: Store a text in a new file.
+        arguments: {Text: {type: string, summary: The file's content.}}
+        effects: [Files]    # what to read again afterwards
 """)
 
 ADDITIONAL_CLASS = Template("""\
@@ -158,18 +167,18 @@ FOUND = Template("""yield Found("$cls", key={"Name": "first"})""")
 TEST = Template('''\
 """Tests for $title."""
 
-from covey.testing import HostedNode, contract
+from covey.testing import FakeNode, HostedNode, contract
 from $package.$module import $title
 
-# Contract tests generated from $module.yaml. The listed actions run on real resources of this host.
-test_contract = contract($title, actions={"$cls.Reset": {}})
+# Contract tests generated from $module.yaml. The listed actions really run, on the first resource that is discovered.
+test_contract = contract($title, node=FakeNode(), actions={"$cls.Add": {"Text": "hello"}})
 
 
-def test_a_reset_is_counted(node: HostedNode) -> None:
+def test_an_added_file_is_counted(node: HostedNode) -> None:
     """Call the controller through a test node."""
-    node.call("resources", "run", cls="$cls", key="first", action="Reset")
+    node.call("resources", "run", cls="$cls", key="first", action="Add", arguments={"Text": "hello"})
     found = node.call("resources", "show", cls="$cls", key="first", fresh=True)
-    assert found["attributes"]["Resets"] == 1
+    assert found["attributes"]["Files"] == 1
 ''')
 
 CLUSTER_CONTROLLER = Template('''\

@@ -19,11 +19,11 @@ def add_method(decorator: str, parameters: str, body: str = "pass") -> tuple[str
 
 ERRORS = {
     # Each case is (file to edit, old text, new text, expected code, reported file, text at the reported position).
-    "an attribute with a typing error": (CODE, '"Resets":', '"Rests":', "undeclared_attribute", CODE, '"Rests"'),
+    "an attribute with a typing error": (CODE, '"Files":', '"Fils":', "undeclared_attribute", CODE, '"Fils"'),
     "an attribute that is never reported": (
         DESCRIPTION,
-        "      Resets:",
-        "      Heat: {type: float64, kind: dynamic}\n      Resets:",
+        "      Files:",
+        "      Heat: {type: float64, kind: dynamic}\n      Files:",
         "never_reported",
         DESCRIPTION,
         "Heat",
@@ -37,34 +37,34 @@ ERRORS = {
         "Gpu:",
     ),
     "a class that is not declared": (CODE, '@action("Gpu"', '@action("Gqu"', "unknown_class", CODE, '"Gqu"'),
-    "an action that is not declared": (CODE, '"Reset")', '"Rest")', "undeclared_action", CODE, '"Rest"'),
-    "an action without a method": (CODE, '@action("Gpu", "Reset")', "", "missing_action", DESCRIPTION, "Reset:"),
+    "an action that is not declared": (CODE, '"Add")', '"Ad")', "undeclared_action", CODE, '"Ad"'),
+    "an action without a method": (CODE, '@action("Gpu", "Add")', "", "missing_action", DESCRIPTION, "Add:"),
     "an argument that is not taken": (
         DESCRIPTION,
-        "deadline: 10s",
-        "arguments: {Hard: {type: bool}}",
+        "arguments: {",
+        "arguments: {Hard: {type: bool}, ",
         "bad_arguments",
         CODE,
-        "def reset",
+        "def add",
     ),
     "an argument that is not declared": (
         CODE,
-        'resource: Resource) -> None:\n        """Reset',
-        'resource, *, Hard):\n        """Reset',
+        "*, Text: str",
+        "*, Text: str, Hard",
         "bad_arguments",
         CODE,
-        "def reset",
+        "def add",
     ),
     "a key that differs from the description": (
         CODE,
-        '{"Name": "first"}',
+        '{"Name": folder.name}',
         '{"Index": 1}',
         "bad_key",
         CODE,
         'Found("Gpu"',
     ),
     "no method discover": (CODE, "def discover", "def discovr", "missing_method", CODE, "class Gpu"),
-    "no method read": (CODE, "def read", "def reed", "missing_method", DESCRIPTION, "Resets:"),
+    "no method read": (CODE, "def read", "def reed", "missing_method", DESCRIPTION, "Files:"),
     "a call that blocks": (
         CODE,
         "    def read(",
@@ -110,10 +110,10 @@ ERRORS = {
     ),
     "a pushed attribute with a typing error": (
         CODE,
-        *add_method("@covey.setup", "self, reporter", "reporter.changed('Gpu', {'Name': 'a'}, Rests=1)"),
+        *add_method("@covey.setup", "self, reporter", "reporter.changed('Gpu', {'Name': 'a'}, Fils=1)"),
         "undeclared_attribute",
         CODE,
-        "Rests",
+        "Fils",
     ),
     "a pushed class with a typing error": (
         CODE,
@@ -204,9 +204,9 @@ def test_the_public_api_is_accepted(package: Path) -> None:
     text = path.read_text().replace(
         "from covey import", "import covey.errors\nfrom covey.errors import Retry\nfrom covey import"
     )
-    text = text.replace('return {"Resets": self.resets[resource.id]}', "return {}")
+    text = text.replace('return {"Files": len(files)}', "return {}")
     path.write_text(
-        text.replace(*add_method("@covey.setup", "self, reporter", "reporter.changed('Gpu', {'Name': 'a'}, Resets=1)"))
+        text.replace(*add_method("@covey.setup", "self, reporter", "reporter.changed('Gpu', {'Name': 'a'}, Files=1)"))
     )
     assert check_package(package) == []
 
@@ -214,7 +214,7 @@ def test_the_public_api_is_accepted(package: Path) -> None:
 def test_dynamic_code_gives_no_false_findings(package: Path) -> None:
     """Attributes that are computed at run time must not be flagged as never reported."""
     path = package / CODE
-    path.write_text(path.read_text().replace('return {"Resets": self.resets[resource.id]}', "return vars(resource)"))
+    path.write_text(path.read_text().replace('return {"Files": len(files)}', "return vars(resource)"))
     assert check_package(package) == []
     assert check_package(package / "nowhere")[0].code == "plugin.no_package"
 
