@@ -36,7 +36,7 @@ MAX_SERVERS = 5
 
 GROWTH_HINT = (
     "to let the cluster grow, write this host's name or address in `cluster.servers`, run `covey cluster secret new "
-    "cluster.secret`, add `secret: {file: cluster.secret}` to that section, and run `covey node reload`"
+    "cluster.secret`, add `secret: {file: cluster.secret}` to that section, and run `covey reload`"
 )
 
 _HOST_NAME = re.compile(r"(?![0-9.]+\Z)(?=.{1,254}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}(?:\.|\Z))+")

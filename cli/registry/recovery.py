@@ -369,7 +369,13 @@ def _plan_recovery(config: Any, backup: Any, number: int | None, dry_run: bool) 
     host = restore_backup.read_host_identity(
         config, config.node.state_dir, installed_sources(PluginManager()), dry_run=dry_run, backup=backup
     )
-    return host, restore_backup.plan_restore(backup, host, number)
+    plan = restore_backup.plan_restore(backup, host, number)
+    if config.is_standalone and (count := len(plan.replica.nodes.nodes)) > 1:
+        raise Refused(
+            f"the backup has {count} nodes, but a node with `servers: [localhost]` and no secret admits no other",
+            "write this host's name or address in `cluster.servers`, and name a secret file in `cluster.secret`",
+        )
+    return host, plan
 
 
 def _check_old_servers(config: Any, host: Any, plan: Any, *, force: bool, dry_run: bool) -> None:

@@ -280,7 +280,9 @@ async def connect(
     wait_for_ready: bool = False,
     label: str = "",
 ) -> AsyncIterator[Connection]:
-    """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
+    """Connect to the daemon of a state directory (default: $COVEY_STATE, /var/lib/covey or ~/.local/state/covey).
+
+    Raises NoDaemon if none runs there.
 
     `name` is the client's name on the bus. By default the broker assigns one. With `read_only`, the connection reads
     what its user may read, and changes nothing.

@@ -125,7 +125,62 @@ def wrong_secret() -> None:
     assert outsider.disk.recorded == ""
 
 
+def start_standalone(faults: dict[int, str]) -> World:
+    world = World(faults=faults)
+    world.named["db1"].servers = ("localhost",)
+    world.start(world.named["db1"])
+    world.run(5)
+    return world
+
+
+def standalone_crashed_at_every_step_and_then_grown() -> None:
+    for step in range(start_standalone({}).steps + 1):
+        world = start_standalone({step: "crash"})
+        host = world.named["db1"]
+        (cluster,) = world.clusters
+        assert host.disk.recorded == cluster.id
+        world.start_all()
+        world.run(20)
+        assert world.members(cluster) == [host]
+        host.servers = SERVERS
+        world.settle()
+        assert world.clusters == [cluster]
+
+
+def standalone_cluster_undefined() -> None:
+    world = start_standalone({})
+    host = world.named["db1"]
+    world.undefine_cluster()
+    world.stop(host)
+    world.start(host)
+    world.run(30)
+    assert host.applicant and "covey node forget" in host.applicant.waiting_for
+
+
+def members_made_standalone() -> None:
+    """Nothing changes until one of them is wiped, and nobody joins the cluster that this one then forms."""
+    world = formed()
+    (cluster,) = world.clusters
+    for name in ("db1", "web1"):
+        world.named[name].servers = ("localhost",)
+        world.stop(world.named[name])
+        world.start(world.named[name])
+    world.run(30)
+    assert world.formed() and world.clusters == [cluster]
+    for name in ("db1", "web2"):
+        world.stop(world.named[name], wipe=True)
+        world.start(world.named[name])
+    world.run(60)
+    assert [[host.name for host in world.members(each)] for each in world.clusters] == [
+        ["db2", "db3", "web1", "web2"],
+        ["db1"],
+    ]
+
+
 SCENARIOS = (
+    standalone_crashed_at_every_step_and_then_grown,
+    standalone_cluster_undefined,
+    members_made_standalone,
     wiped_at_every_step,
     only_server_wiped,
     wiped_while_the_others_are_down,
@@ -252,6 +307,7 @@ def wiped_host_is_not_recognized(patch: pytest.MonkeyPatch) -> None:
         (wiped_server_keeps_its_vote, wiped_while_the_others_are_down, "INV-41"),
         (undefine_excludes_nothing, undefined_and_readmitted, "INV-42"),
         (record_is_ignored, cluster_undefined, "INV-42"),
+        (record_is_ignored, standalone_cluster_undefined, "INV-42"),
         (promotion_is_repeated, server_removed, "INV-42"),
         (same_id_means_same_host, clone_of_a_stopped_node, "INV-43"),
         (proofs_ignore_the_secret, wrong_secret, "INV-43"),

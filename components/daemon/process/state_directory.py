@@ -62,7 +62,8 @@ def _suggest_remedy(directory: Path, error: OSError) -> str:
     path = shlex.quote(str(directory))
     return (
         f"the daemon runs as uid {uid}: as root, run `mkdir -p {path} && chown -R {uid} {path}`; "
-        "in Kubernetes, mount a volume there and set `fsGroup` in the pod's securityContext"
+        "in Kubernetes, mount a volume there and set `fsGroup` in the pod's securityContext; "
+        "if that directory is another node's, choose your own with `node: {state_dir: DIR}` and COVEY_STATE"
     )
 
 

@@ -40,7 +40,10 @@ MAX_RECENT_REASONS = 16
 UNRESOLVED = "cannot be resolved"
 """The problem of an entry that might yet turn out to be this node."""
 
-LOCALHOST = "would mean another host on each node; in `cluster.servers`, list the server by its own name or address"
+LOCALHOST = (
+    "would mean another host on each node; in `cluster.servers`, list the server by its own name or address, or for a "
+    "cluster of this host alone, list only localhost and remove `cluster.secret`"
+)
 """The problem of an entry such as `localhost`."""
 
 

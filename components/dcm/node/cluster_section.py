@@ -25,7 +25,15 @@ async def enrolment_only_settings(
             f"To join {new.name} instead, run `covey node undefine {replica.node.name}`, or `covey node move --to "
             f"{new.name}` if the node is defined there"
         )
-    listed = set(old.servers if old else ())
+    if new.is_standalone:
+        if len(replica.nodes.nodes) > 1:
+            notes["cluster.servers"] = (
+                f"this node stays in the cluster {current}, which has other nodes, but admits no further one. If it "
+                "lost its state directory, it would form a new cluster. Restore `cluster.servers` and "
+                "`cluster.secret`, or remove the other nodes with `covey node undefine`"
+            )
+        return notes
+    listed = set(old.servers if old and not old.is_standalone else ())
     if new.name != current:
         needs_command = set(new.servers) != listed
     else:

@@ -33,6 +33,7 @@ from covey.components.registry.administration import (
 from covey.components.registry.messages import Comparison, Operation
 from covey.components.sections.versions import HEAD_KEY, Head, Restore
 from covey.components.system.host_addresses import addresses_of
+from covey.config.adapter_selection import STANDALONE_SELECTION
 from covey.errors import AlreadyDefined, BackupDamaged, CoveyError
 from covey.plugins.hookspecs import IdentitySource
 
@@ -89,7 +90,8 @@ def read_host_identity(
     original = former_id or (
         NOT_GENERATED if not_generated and dry_run else read_original_id(identity, state_dir, sources)
     )
-    return HostIdentity(str(node.name), original, addresses_of(node.adapters), int(node.port), key)
+    addresses = STANDALONE_SELECTION.declared if config.needs_no_address else addresses_of(node.adapters)
+    return HostIdentity(str(node.name), original, addresses, int(node.port), key)
 
 
 def with_generated_key(host: HostIdentity, config: Any) -> HostIdentity:

@@ -65,6 +65,10 @@ class Host:
     servers: tuple[str, ...] = SERVERS  # the list in its file
 
     @property
+    def is_standalone(self) -> bool:
+        return self.servers == ("localhost",)
+
+    @property
     def endpoint(self) -> str:
         return f"{self.address}:7400"
 
@@ -193,6 +197,7 @@ class World:
             online=host in self.online(cluster).values(),
             server=bool(cluster and node and node.number in cluster.voters | cluster.learners),
             promoted=bool(node and disk.promoted == node.definition_id),
+            standalone=host.is_standalone,
         )
 
     def _enrol(self, host: Host) -> Activity:
@@ -210,6 +215,8 @@ class World:
         disk = host.disk
         if isinstance(action, machine.Sleep):
             return machine.Woken()
+        if isinstance(action, machine.Survey) and host.is_standalone:
+            return machine.Surveyed(())
         if isinstance(action, machine.Survey):
             probes = tuple(self._probe_server(host, name) for name in host.servers)
             hears = host.name in SERVERS and not disk.node
@@ -235,7 +242,7 @@ class World:
         server = self.named[name]
         if host.name == name:
             return ServerProbe(name, own=True)
-        if server.applicant is None or self._lost():
+        if server.applicant is None or server.is_standalone or self._lost():
             return ServerProbe(name, problem="does not answer")
         hello = messages.make_hello([host.secret], host.disk.key, self.random.randbytes(16))
         response = messages.respond_to_hello(
@@ -247,6 +254,8 @@ class World:
 
     def _bootstrap(self, host: Host) -> None:
         holders = [other.name for other in self.hosts if other.disk.cluster or other.disk.pending]
+        if host.is_standalone:  # It shares its new cluster with nobody.
+            holders = [name for name in holders if name == host.name]
         assert not holders, f"INV-40: {host.name} bootstraps a second cluster; {holders} have the first"
         assert host not in self.undefined, f"INV-42: {host.name} bootstraps after its cluster was undefined"
         disk = host.disk
@@ -283,7 +292,7 @@ class World:
 
     def _sponsor(self, server: Host, host: Host, application: Application, proof: bytes) -> Activity:
         cluster, secret = server.disk.cluster, messages.verify_application([server.secret], application, proof)
-        if secret is None or application.server_key != server.disk.key:
+        if secret is None or server.is_standalone or application.server_key != server.disk.key:
             raise EnrolmentRefused("wrong secret")
         if cluster is None or cluster.id != application.cluster_id:
             raise Busy("not online")
