@@ -266,7 +266,9 @@ async def _take_turn(operation: Operation, stack: AsyncExitStack, *, can_release
     from .turns import LOCK_NAME, create_turn_lock
 
     lock = create_turn_lock(operation.bus, LOCK_TTL_SECONDS, operation.bus.node.name)
-    operation.timeout_message = f"another command holds the lock {LOCK_NAME}; nothing was changed"
+    operation.timeout_message = (
+        f"another command holds the lock {LOCK_NAME}, or the quorum is lost; nothing was changed"
+    )
     await lock.acquire()
 
     async def end(kind: type[BaseException] | None, *_: object) -> None:

@@ -141,6 +141,7 @@ def test_services_and_alerts_are_recovered_although_an_empty_cluster_has_formed(
     third.start()
     commands = re.findall(r"`covey (node .*?)`", restored.err)
     assert commands == ["node offline --wait", "node forget prod"]
+    second.wait("the loss of the quorum", lambda status: not status["quorate"])
     for command in commands:
         result = second.covey(*command.split(), *(["--yes"] if "forget" in command else []))
         assert result.code == 0, result.err

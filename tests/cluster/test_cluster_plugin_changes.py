@@ -113,7 +113,8 @@ def test_a_plugin_is_upgraded_and_then_uninstalled(nodes: Callable[..., Cluster]
     assert [(item["kind"], item["nodes"]) for item in result["full"]["problems"]] == [("expression", [2])]
     assert [item["node"] for item in result["full"]["fired"]] == [1] and len(result["slow"]["fired"]) == 2
     assert "not evaluable on node n2: there is no attribute 'Used'" in one.covey("condition", "show", "full").out
-    assert {code for code in codes(one) if code != "doctor.disk"} == {"doctor.condition", "doctor.class_versions"}
+    assert codes(one) - {"doctor.disk"} == {"doctor.condition", "doctor.class_versions", "doctor.drift"}
+    assert "the files of covey-tanks differ" in one.covey("doctor").out
     listing = one.covey("resource", "ls", "Tank", "--fresh")
     assert listing.out.count("2000 ms") == len(listing.out.splitlines()) - 1
     assert "in s on node n1 and in ms on node n2" in listing.err
