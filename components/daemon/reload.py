@@ -211,6 +211,7 @@ class ReloadHandlers:
                 # The file may now spell out a default, which overrides what the cluster sets later.
                 self._daemon.spawner.configure(new)
                 self._settings.configure(new)
+                self._plugins.update(installed)  # A shadowed plugin may have come or gone.
             if not plan:
                 self._plugins.middleware_offers = offers
                 self._plugins.middleware_in_use = new.middleware

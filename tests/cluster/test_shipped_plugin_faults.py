@@ -1,5 +1,6 @@
 """Shipped plugins on real nodes that are killed, joined and moved, and versions that do not start."""
 
+import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -187,6 +188,22 @@ def test_a_switch_waits_for_a_running_action(cluster, tmp_path):
         (data / "go").touch()
         assert (action.result().code, applied.result().code) == (0, 0)
     assert read_code(node, "Alpha") == "2"
+
+
+def test_a_replaced_version_does_not_return_once_it_is_uninstalled(nodes, tmp_path):
+    site = tmp_path / "site"
+    ZipFile(make_controller(tmp_path, "alpha", "0")).extractall(site)
+    lab = nodes(1, "process", environment={"PYTHONPATH": str(site)})
+    lab.up()
+    node = lab[1]
+    ship_or_fail(node, tmp_path, {"alpha": make_controller(tmp_path, "alpha", "1")})
+    assert "shadowed" in node.covey("plugin", "ls").out
+    shutil.rmtree(site)
+    assert node.covey("reload").code == 0
+    assert "shadowed" not in node.covey("plugin", "ls").out
+    assert read_code(node, "Alpha") == "1"
+    ship_or_fail(node, tmp_path, {}, "--prune", "--undefine", "--allow-irreversible")
+    block_until(lambda: plugin_states(node) == {})
 
 
 def test_a_version_from_pip_gives_way_and_returns(nodes, tmp_path):
