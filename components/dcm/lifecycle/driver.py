@@ -617,6 +617,8 @@ class Daemon:
         Silence costs a dial timeout, so that result is reused for as long as it took to get.
         """
         local_node, loop = self.local_node, asyncio.get_running_loop()
+        if local_node.is_off_network:
+            return ""  # Whatever listens at its defined address is another node.
         began, subject = loop.time(), (local_node.boot_id, node)
         if self._no_clone_cache and self._no_clone_cache[0] == subject and began < self._no_clone_cache[1]:
             return ""

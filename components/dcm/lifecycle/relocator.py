@@ -178,8 +178,7 @@ class Relocator:
         if not self._follow_host:
             return Location(node.number, node.definition_id, local_node.boot_id, node.addresses, node.port)
         addresses = local_node.host.addresses()
-        # The selection is out of date for a moment after a standalone node has moved to a cluster with other nodes.
-        if local_node.host.is_reachable or len(local_node.nodes) > 1:
+        if not local_node.is_off_network:
             addresses = wanted_addresses(node.addresses, local_node.host.selection, self._appeared)
         return Location(node.number, node.definition_id, local_node.boot_id, addresses, local_node.port)
 

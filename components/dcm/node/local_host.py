@@ -48,11 +48,6 @@ class LocalHost:
             return STANDALONE_SELECTION
         return scan_addresses(self._node_section.adapters, replica.node.hosts() if replica else ())
 
-    @property
-    def is_reachable(self) -> bool:
-        """Whether other nodes are meant to reach this one. A standalone node listens on no address by default."""
-        return self.selection != STANDALONE_SELECTION
-
     def addresses(self) -> tuple[str, ...]:
         """Return this node's addresses as ADDRESS/PREFIX, including configured ones that are absent now."""
         return self.selection.declared

@@ -35,6 +35,7 @@ from covey.components.dcm.storage.audit_log import AuditLog
 from covey.components.dcm.storage.boot_log import BootLog
 from covey.components.dcm.storage.layout import ClusterLayout, Layout
 from covey.components.dcm.storage.store import Store
+from covey.config.adapter_selection import STANDALONE_SELECTION
 from covey.config.cluster import GROWTH_HINT
 from covey.errors import CoveyError, KeyChanged, LocalDamaged, NotDefined, Refused, from_wire
 from covey.plugins.hookspecs import IdentitySource
@@ -143,6 +144,13 @@ class LocalNode:
                 )
             raise NotDefined("this node is in no cluster", hint)
         return self.replica
+
+    @property
+    def is_off_network(self) -> bool:
+        """Whether this is a standalone node that listens on no address, and has no other node to reach."""
+        # The selection is out of date for a moment after such a node has moved to a cluster with other nodes.
+        has_peers = self.replica is not None and len(self.replica.nodes.nodes) > 1
+        return self.host.selection == STANDALONE_SELECTION and not has_peers
 
     def refuse_if_standalone(self, consequence: str) -> None:
         """Raise Refused if this node is standalone.

@@ -242,7 +242,7 @@ class DoctorHandlers:
         """Explain each entry of `node.adapters` that matches nothing, and each detected address that has gone."""
         local_node = self._local_node
         absent = dict(local_node.host.selection.missing)
-        detects_addresses = local_node.host.is_reachable and not is_fixed(local_node.settings.config.node.adapters)
+        detects_addresses = not local_node.is_off_network and not is_fixed(local_node.settings.config.node.adapters)
         if local_node.replica is not None and not local_node.relocating and detects_addresses:
             hosts = {address.partition("/")[0] for address in local_node.host.selection.declared}
             gone = [address for address in local_node.replica.node.addresses if address.partition("/")[0] not in hosts]
@@ -290,7 +290,7 @@ class DoctorHandlers:
             identity=verdict.code if verdict is not None else "",
             addresses=local_node.host.addresses(),
             port=local_node.port,
-            defined=tuple(replica.node.endpoints()) if replica and local_node.host.is_reachable else (),
+            defined=tuple(replica.node.endpoints()) if replica and not local_node.is_off_network else (),
             listens=tuple(local_node.host.endpoints()),
             absent=self._absent_addresses(),
             moving=local_node.relocating,
