@@ -48,13 +48,18 @@ def render_queues(queues: list[QueueStats]) -> list[Block]:
     has_topics = any(queue.topics for queue in queues)
     has_failing = any(queue.failing for queue in queues)
     has_held_up = any(queue.held_up for queue in queues)
-    parts = (*(["held up"] if has_held_up else []), *(["failing"] if has_failing else []))
     states = ["ready", "delayed", "running", "failed", "done"]
     if any(queue.cancelled for queue in queues):
         states.append("cancelled")
-    counts = (*states, *parts)
-    columns = ("queue", *counts, "oldest", "workers", "size")
-    return [Table((*columns, "topics") if has_topics else columns, [row(queue) for queue in queues], "no queues")]
+    columns = ["queue", *states]
+    if has_held_up:
+        columns.append("held up")
+    if has_failing:
+        columns.append("failing")
+    columns += ["oldest", "workers", "size"]
+    if has_topics:
+        columns.append("topics")
+    return [Table(tuple(columns), [row(queue) for queue in queues], "no queues")]
 
 
 def render_jobs(listing: JobList) -> list[Block]:
