@@ -8,6 +8,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Protocol
 
 from covey.bus.capture.record import Record
@@ -29,6 +30,9 @@ PAST_PATIENCE_SECONDS = 60.0
 
 MAX_QUEUED_CALLS = 10_000
 """The limit for the queue, and for the unanswered calls that are watched for their timeouts."""
+
+ACTION_TOPICS = "controller.*.action"
+"""A component makes these calls, but they run a resource's action for a user, so they are not covey's own steps."""
 
 
 class EntryFilter(Protocol):
@@ -145,5 +149,7 @@ class Activity:
         # A busy worker's exchange is not routine, but the steps of its jobs stand for it.
         if call.request.topic == EXCHANGE or any(each.is_routine for each in call.messages):
             return self.hides_routine
+        if fnmatchcase(call.request.topic, ACTION_TOPICS):
+            return False
         source = call.request.source
         return self.hides_routine and self.processes.is_component(source) and not self.filter.names_sender(source)

@@ -233,6 +233,16 @@ def test_a_filter_without_matches_names_the_closest_message(covey: Any, tmp_path
     assert "the closest message is the request stock.reserve" in result.stderr
 
 
+def test_a_controllers_action_is_shown_and_its_read_is_hidden(covey: Any, bus: Any) -> None:
+    bus.responses["bus", "status"] = broker_status(parties=[party("resources", 1, "resources", role="component")])
+    bus.responses["dcm", "node_ls"] = [node_row()]
+    route = {"source": "resources@1", "destination": "controller.inbox"}
+    FakeTap([record(0, topic=f"controller.inbox.{method}", **route) for method in ("action", "read")]).put_on(bus)
+    result = covey("tap", "--brief", "--node", "1", "--last", "1m")
+    assert re.search(r"resources > controller.inbox +action ", result.stdout)
+    assert "Showed 1 call and hid 1 " in result.stdout + result.stderr
+
+
 def test_only_coveys_own_components_are_hidden(covey: Any, bus: Any) -> None:
     names = ("dcm", "covey-queue", "greeter")
     parties = [party(name, 1, name, role="component") for name in names]
