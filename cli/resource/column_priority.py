@@ -5,8 +5,10 @@ from itertools import zip_longest
 
 MAIN_ATTRIBUTES = {
     "Adapter": ("Up", "Addresses", "BytesIn", "BytesOut"),
+    "App": ("State", "Version", "Restarts", "Pid", "Run", "User", "Error"),
     "FileSystem": ("PercentUsed", "Size", "Available", "Type", "Used"),
     "Host": ("Load1", "CpuPercent", "MemoryUsed", "MemoryTotal", "Uptime"),
+    "Plugin": ("State", "Version"),
     "Process": ("Count", "CpuPercent", "Memory"),
     "Service": ("ActiveState", "SubState", "Enabled"),
 }

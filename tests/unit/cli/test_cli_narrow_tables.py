@@ -15,7 +15,10 @@ def test_an_optional_column_is_hidden_unless_it_fits_without_wrapping(width: int
     assert fit_table(table, width)[1] == hidden
 
 
-@pytest.mark.parametrize(("cls", "first"), [("FileSystem", "PercentUsed"), ("Host", "Load1"), ("Adapter", "Up")])
+@pytest.mark.parametrize(
+    ("cls", "first"),
+    [("FileSystem", "PercentUsed"), ("Host", "Load1"), ("Adapter", "Up"), ("App", "State"), ("Plugin", "State")],
+)
 def test_the_main_attributes_of_a_built_in_class_are_hidden_last(cls: str, first: str) -> None:
     description = files(f"covey.controllers.builtin.{cls.lower()}") / f"{cls.lower()}.yaml"
     names = list(yaml.safe_load(description.read_text())["classes"][cls]["attributes"])
