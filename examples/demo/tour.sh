@@ -102,7 +102,7 @@ run 'covey --state yew resource ls Spool --fresh'
 
 say "The demo now removes its nodes and the plugin. What to try next:"
 cat <<'END'
-README.md            start a node, load this controller and trace a call yourself
+README.md            start a node, write a plugin and watch a call yourself
 make demo-failover   a service survives a crash, and a bad change stops at the first node
 docs/start/          the concepts, and walkthroughs of a few minutes each
 END

@@ -14,6 +14,7 @@ import yaml
 from covey.cli.lab.scenario import load_scenario
 from covey.config.node import check_node
 from covey.controllers.kit.check import check_package
+from covey.controllers.kit.scaffold import plan
 from covey.controllers.runtime.options import known_options
 from covey.controllers.schema.description import read_description
 from covey.plugins.manager import PluginManager
@@ -161,13 +162,13 @@ def test_a_public_name_from_an_unlisted_module_stops_the_python_reference() -> N
     assert "must list components.client.new, which defines covey.New" in result.stderr
 
 
-@pytest.mark.parametrize("name", ["pyproject.toml", "covey_spool/__init__.py", "covey_spool/spool.yaml"])
-def test_the_readme_has_the_whole_controller_of_the_demo(name: str) -> None:
-    text = (ROOT / "examples/demo/covey-spool" / name).read_text()
-    assert f"cat > covey-spool/{name} <<'END'\n{text}END\n" in (ROOT / "README.md").read_text()
+@pytest.mark.parametrize(("language", "name"), [("python", "inbox.py"), ("yaml", "inbox.yaml")])
+def test_the_readme_shows_what_plugin_new_generates(language: str, name: str, tmp_path: Path) -> None:
+    text = plan(tmp_path, "inbox", "Inbox").files[tmp_path / "covey-inbox/src/covey_inbox" / name]
+    assert (language, text) in blocks(ROOT / "README.md", language)
 
 
-def test_the_controller_of_the_readme_passes_plugin_check_without_a_warning() -> None:
+def test_the_controller_of_the_demo_passes_plugin_check_without_a_warning() -> None:
     assert not [finding.render() for finding in check_package(ROOT / "examples/demo/covey-spool")]
 
 

@@ -47,7 +47,7 @@ def holders(hosts: Hosts) -> Hosts:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Hosts]:
-    (cluster_file,) = re.findall(r"^covey: 1\n.*?(?=^```)", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    (cluster_file,) = re.findall(r"```\n(covey: 1\n.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     with debian_cluster() as hosts:
         (hosts[0].files / "root/cluster.yaml").write_text(cluster_file.replace("192.0.2.100", ADDRESS))
         (hosts[0].files / "root/alerts.yaml").write_text(json.dumps({"covey": 1, "responses": {"hook": RESPONSE}}))
