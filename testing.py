@@ -36,7 +36,7 @@ from typing import IO, TYPE_CHECKING, Any
 import psutil
 
 from .apps.app import App
-from .apps.testing import IDLE_TIMEOUT_SECONDS, AppRunner, clear_node, wait_until_idle
+from .apps.testing import IDLE_TIMEOUT_SECONDS, AppRunner, clear_node, wait_despite_failures, wait_until_idle
 from .bus import virtual_clock
 from .bus.polling import Poll
 from .bus.rpc.typed.interface_check import check_interface
@@ -53,7 +53,8 @@ from .components.daemon.process.test_harness import (
     hosted_cluster,
     with_timeout,
 )
-from .components.replay.player import Report, replay_file
+from .components.replay.player import replay_file
+from .components.replay.report import Report
 from .controllers.api.base import Controller
 from .controllers.kit.contract_tests import ContractTest, Skipped, contract_of
 from .controllers.kit.fake_node import FakeNode
@@ -621,22 +622,22 @@ class Apps:
     def replay(self, file: str | os.PathLike[str], *, ignore: str | Sequence[str] = ()) -> None:
         """Replay a recording to the started apps, as `covey tap play --calls` does. `ignore` is its `--ignore`.
 
-        Raises AssertionError with each call whose reply or error differs, and as `wait_until_idle` does. Raises Refused
-        if the recording has nothing that can be replayed to the apps. Skipped calls and events give a RuntimeWarning.
+        Raises AssertionError with each call whose reply or error differs, and each failure of a job or a handler that
+        the recording does not have. Raises Refused if nothing can be replayed to the apps, and Timeout if a call hangs.
+        What is skipped or only partly compared gives a RuntimeWarning. Done jobs are removed first, to free their ids.
         """
         ignored = [ignore] if isinstance(ignore, str) else ignore
 
         async def replay(bus: Connection) -> Report:
-            return await replay_file(bus, Path(file), lambda _: wait_until_idle(bus), ignored)
+            return await replay_file(bus, Path(file), lambda _: wait_despite_failures(bus), ignored)
 
         self.wait_until_idle()
         report = self.bus.run_async(replay)
-        if report.differences:
+        if report.has_failed:
             lines = [line for difference in report.differences for line in difference.describe()]
-            raise AssertionError("\n".join([*lines, report.describe()]))
-        if report.skipped or report.skipped_jobs or report.events_without_body:
+            raise AssertionError("\n".join([*lines, *report.failures.new, report.describe()]))
+        if report.is_partial:
             warnings.warn(f"{file}: {report.describe()}", RuntimeWarning, stacklevel=2)
-        self.wait_until_idle()
 
     def stop(self) -> None:
         """Stop all apps, and raise the error of one that has failed."""

@@ -53,6 +53,11 @@ class EventReader:
         """Whether an event is being handled or waits for that."""
         return self._is_handling or self.subscription.backlog > 0
 
+    def flush_failures(self) -> None:
+        """Report the failures that have only been counted, and forget the last one."""
+        self._failures.flush()
+        self.last_error = None
+
     async def run(self) -> None:
         """Handle events until the subscription is closed and has none left. Raises the error that ends it otherwise."""
         watching = asyncio.create_task(self._watch_losses())

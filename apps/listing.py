@@ -15,13 +15,17 @@ class ListedError(msgspec.Struct):
 
 
 class ListedJob(msgspec.Struct):
-    """A job that has used `attempt` attempts. A delayed one becomes ready at `due`."""
+    """A job that has used `attempt` attempts. A delayed one becomes ready at `due`.
+
+    `waits_for` is the job that has the turn of this one's key.
+    """
 
     id: str
     state: str
     attempt: int
     due: float | None
     error: ListedError | None
+    waits_for: str | None = None
 
 
 class _Cutoff(msgspec.Struct):

@@ -6,7 +6,7 @@ from contextlib import suppress
 import covey
 
 from .copy import Copy, State, running_copies
-from .listing import QUEUE_SERVICE, list_jobs
+from .listing import QUEUE_SERVICE, ListedJob, list_jobs
 from .unhandled import UnfitBody
 
 POLL_SECONDS = 0.005
@@ -22,6 +22,15 @@ async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_S
     later. Raises AssertionError if a job has failed for good or does not fit its only handler, if a plain event's
     handler has failed, or after `timeout` seconds.
     """
+    await _wait(bus, timeout, raises_failures=True)
+
+
+async def wait_despite_failures(bus: covey.Connection) -> None:
+    """Like `wait_until_idle`, for a caller that judges the failures itself. This does not wait for retries."""
+    await _wait(bus, IDLE_TIMEOUT_SECONDS, raises_failures=False)
+
+
+async def _wait(bus: covey.Connection, timeout: float, *, raises_failures: bool) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     copies = [copy for copy, its_loop in running_copies.items() if its_loop is loop]
@@ -31,7 +40,7 @@ async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_S
     # work, or a higher count of what is finished.
     idle_count = None
     while True:
-        pending, finished_count = await _look(bus, copies)
+        pending, finished_count = await _look(bus, copies, raises_failures=raises_failures)
         if not pending and finished_count == idle_count:
             return
         idle_count = None if pending else finished_count
@@ -40,7 +49,7 @@ async def wait_until_idle(bus: covey.Connection, timeout: float = IDLE_TIMEOUT_S
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], int]:
+async def _look(bus: covey.Connection, copies: list[Copy], *, raises_failures: bool) -> tuple[list[str], int]:
     """Describe the pending work, and count the finished work."""
     # The broker responds after it has passed on the events that the same connection has published.
     await bus.call("bus", "ping")
@@ -56,21 +65,28 @@ async def _look(bus: covey.Connection, copies: list[Copy]) -> tuple[list[str], i
             text = f"the job {job.id} of '{queue}' is {job.state}" + (f": {job.error.message}" if job.error else "")
             is_planned = job.state == "delayed" and job.error is None
             is_unfit = job.state == "delayed" and job.error and UNFIT_BODY_CLASS in job.error.classes
-            if job.state == "failed" or (is_unfit and has_one_copy):
+            has_failed = job.state == "failed" or (is_unfit and has_one_copy)
+            if has_failed and raises_failures:
                 raise AssertionError(text)
-            if job.state in ("done", "cancelled"):
+            if job.state in ("done", "cancelled", "failed") or (not raises_failures and _waits_for_later(job)):
                 finished_count += 1
             elif not is_planned:
                 pending.append(text)
     for reader in (reader for copy in copies for reader in copy.readers):
         topic = reader.subscription.topic
         if error := reader.last_error:
-            reader.last_error = None
-            raise AssertionError(f"a handler of '{topic}' has failed: {error!r}") from error
+            reader.flush_failures()
+            if raises_failures:
+                raise AssertionError(f"a handler of '{topic}' has failed: {error!r}") from error
         if reader.is_busy:
             pending.append(f"an event of '{topic}' is being handled")
         finished_count += reader.handled_count
     return pending, finished_count
+
+
+def _waits_for_later(job: ListedJob) -> bool:
+    """Whether a job is delayed, or is behind another of its key. That one is pending unless it is delayed too."""
+    return job.state == "delayed" or job.waits_for is not None
 
 
 def _make_durability_check(copy: Copy) -> covey.App:

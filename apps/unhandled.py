@@ -32,9 +32,13 @@ class UnfitBody(covey.Retry):
     """A job's body does not fit the annotation of this copy's handler."""
 
 
+class MissingHandler(covey.Retry):
+    """This copy has no handler for a job. By its class, a replay tells this from a delay that a handler asks for."""
+
+
 def make_unhandled_error(subject: str) -> covey.Retry:
     """Return the error for a job without a handler. `subject` names its kind, such as its topic."""
-    error = covey.Retry(f"the app has no handler for {subject}")
+    error = MissingHandler(f"the app has no handler for {subject}")
     error.details[_DETAIL] = subject
     return error
 

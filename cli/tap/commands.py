@@ -184,7 +184,12 @@ def _parse_speed(text: str) -> float:
 )
 @click.option("--into", type=NODE, metavar="NODE", help="Publish the events on this running node.")
 @click.option("--calls", is_flag=True, help="Also repeat the calls to PROGRAM and its jobs, and compare the replies.")
-@click.option("--ignore", multiple=True, metavar="FIELD", help="Do not compare the fields of this name, at any depth.")
+@click.option(
+    "--ignore",
+    multiple=True,
+    metavar="FIELD",
+    help="Do not compare the fields of this name at any depth, or the one with this path, such as reply.meta.id.",
+)
 @click.option("--import", "export", metavar="FILE", help="Load this `covey registry export` before PROGRAM starts.")
 def play(
     file: str,
@@ -204,10 +209,14 @@ def play(
     such, and then `replay.end`. Once it is idle, it gets SIGTERM, unless it has subscribed to that event. The command
     returns its exit code.
 
-    --calls also repeats the recorded calls to its services, one at a time, and adds the jobs of its queues. It prints
-    each reply or error that differs, and then exits with 1. There are no pauses unless --speed is given. What the
-    program itself has sent is not repeated, and a call with a redacted or truncated value is skipped and counted.
-    Calls never go to a real node.
+    --calls also repeats the recorded calls to its services, one at a time, and adds the jobs of its queues. There are
+    no pauses unless --speed is given. What the program itself has sent is not repeated, and a call with a redacted or
+    truncated value is skipped and counted. Calls never go to a real node.
+
+    With --calls, the exit code is 1 if a reply, an error or a stream's length differs; if an attempt at a job, or the
+    handler of an event or a one-way request, fails as it did not in the recording; or if the program exits before the
+    end, or must be killed. It is 5 if nothing can be repeated, and 7 if the program does not start or answer in time,
+    or stays busy.
 
     --into publishes the events on a running node with the source replay@NODE, and requires the admin role. It skips
     the topics of components, because the cluster would act on them, and fails unless it has skipped only covey's own

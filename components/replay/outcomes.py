@@ -1,4 +1,4 @@
-"""Compares the recorded outcome of a call with that of its repetition."""
+"""Compares the recorded outcome of a call with that of its repetition. Pure: no I/O."""
 
 import math
 import re
@@ -18,10 +18,15 @@ from covey.errors import CoveyError, InternalError, JobFailed
 Outcome = dict[str, Any]
 """Has one key: `reply` with the result, or `error` with its code, message and details."""
 
+MAX_SHOWN_FIELDS = 5
+
 _ABSENT = object()
 
-_LOCATION = re.compile(r" \([^(), ]+, (?:[^()]+:|line )\d+\)$")
-"""Ends the message of an unexpected exception: `(refund, shop.py:52)`, or for a job `(mail, line 31)`."""
+_LOCATION = re.compile(r" \((?:[^(), ]+, )?(?:[^()]+:|line )\d+\)$")
+"""Ends the message of an unexpected exception.
+
+For a method it is `(refund, shop.py:52)`, for a job `(mail, line 31)`, and for an event `(shop.py:52)`.
+"""
 
 _CODES_WITH_LOCATION = (InternalError.code, JobFailed.code)
 
@@ -40,18 +45,22 @@ class Difference:
     def without_secrets(self, reply: bytes) -> Difference:
         """Return it with placeholders for the secrets of the encoded new reply, wherever they occur."""
         remember_marked(reply)
+        redacted = decode_body(*Redaction()(reply, False, self.call))
         return replace(
             self,
             arguments=scrub_data(self.arguments),
             recorded=scrub_data(self.recorded),
-            replayed=scrub_data({"reply": decode_body(*Redaction()(reply, False, self.call))}),
+            replayed=scrub_data({"reply": redacted}),
             fields=scrub_data(self.fields),
         )
 
     def describe(self) -> list[str]:
         """Return the lines that show it."""
+        fields = self.fields[:MAX_SHOWN_FIELDS]
+        if len(self.fields) > MAX_SHOWN_FIELDS:
+            fields.append("…")
         return [
-            f"{self.call} differs in {', '.join(self.fields[:5])}{', …' if self.fields[5:] else ''}",
+            f"{self.call} differs in {', '.join(fields)}",
             f"  arguments: {_format_value(self.arguments)}",
             f"  recorded:  {_format_outcome(self.recorded)}",
             f"  replayed:  {_format_outcome(self.replayed)}",
@@ -90,14 +99,19 @@ def failed_outcome(error: CoveyError) -> Outcome:
     return _describe_error(decode_error_body(encode_error(error)))
 
 
+def without_location(message: str) -> str:
+    """Return an exception's message without its place in the source, since any edit of the program moves that."""
+    return _LOCATION.sub("", message)
+
+
 def _describe_error(error: ErrorBody) -> Outcome:
     described: dict[str, Any] = {"code": error.code, "message": error.message}
     details = error.details | (error.attributes or {})
     if error.code.startswith("registry."):  # These name the registry's revision, which differs on another node.
         del described["message"]
         details = {name: value for name, value in details.items() if "revision" not in name}
-    if error.code in _CODES_WITH_LOCATION:  # Any edit of the program moves its lines.
-        described["message"] = _LOCATION.sub("", error.message)
+    if error.code in _CODES_WITH_LOCATION:
+        described["message"] = without_location(error.message)
     if error.classes:
         described["class"] = error.classes[0].rpartition(":")[2]
     if details:
@@ -124,5 +138,8 @@ def _compare(old: Any, new: Any, path: str, ignored: Collection[str]) -> Iterato
         for index, pair in enumerate(zip(old, new, strict=True)):
             if f"{path}[{index}]" not in ignored:
                 yield from _compare(*pair, f"{path}[{index}]", ignored)
-    elif old != new and not (isinstance(old, float) and math.isnan(old) and math.isnan(new)):
+    elif isinstance(old, float) and math.isnan(old):
+        if not math.isnan(new):
+            yield path
+    elif old != new:
         yield path

@@ -4,9 +4,8 @@ import asyncio
 import math
 import secrets
 import warnings
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass, field
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -16,96 +15,32 @@ from covey.bus.codec import decode_body, unpack_body
 from covey.bus.rpc.calls.kept_replies import KeptReply
 from covey.bus.rpc.header_context import headers
 from covey.bus.server.interface import call_broker
+from covey.bus.streams import START_SUFFIX, is_stream
 from covey.bus.text.trace_ids import short_trace_id
 from covey.bus.values.unset_fields import Encoded
 from covey.components.client.connection import Connection
-from covey.components.interfaces.queue import DURABLE_HEADER, NewEvent, QueueStats, call_queue
-from covey.errors import CoveyError, NoService, Refused
+from covey.components.interfaces.queue import DURABLE_HEADER, NewEvent, call_queue
+from covey.errors import CoveyError, JobNotFound, Refused, Timeout
 
-from .outcomes import Difference, failed_outcome, find_differing_fields, recorded_outcome
-from .senders import Program, read_body, service_of
+from .failure_watch import FailureWatch, watching_failures
+from .failures import FailureLog, HandlerFailure, compare_failures, is_intended_delay
+from .outcomes import Difference, Outcome, failed_outcome, find_differing_fields, recorded_outcome
+from .program import find_program, list_queues
+from .report import Report, require_input
+from .senders import read_body, service_of
 from .steps import CallStep, EventStep, JobStep, Plan, Recording
 
 STAND_IN_QUEUE = "covey-replay"
 """Takes durable events in place of the recorded programs that are absent, so that publishing them succeeds."""
 
-MIN_CALL_TIMEOUT_SECONDS = 10.0
+CALL_MARGIN_SECONDS = 60.0
+"""How much longer than in the recording a call may take."""
 
-BODIES_HINT = "record with `covey tap --write FILE`, as an admin; `covey tap snap` keeps only bodies up to 64 KiB"
+TIMER_TOLERANCE_SECONDS = 1.0
+"""The provider and the broker have their own timers for a call's deadline, which may fire slightly earlier."""
 
 WaitUntilIdle = Callable[[float], Awaitable[None]]
 """Waits until the program is idle. It is given the seconds that the recording has between the two steps."""
-
-
-@dataclass
-class Report:
-    """What a replay has done, and what it has left out. `skipped` counts calls by the reason."""
-
-    calls: int = 0
-    events: int = 0
-    jobs: int = 0
-    events_without_body: int = 0
-    differences: list[Difference] = field(default_factory=list)
-    skipped: Counter[str] = field(default_factory=Counter)
-    skipped_jobs: Counter[str] = field(default_factory=Counter)
-
-    def describe(self) -> str:
-        """Return the counts as one line."""
-        text = f"calls: {self.calls} repeated, {len(self.differences)} different, {self.skipped.total()} skipped"
-        if self.skipped:
-            text += f" ({_describe_reasons(self.skipped)})"
-        text += f"; jobs: {self.jobs}"
-        if self.skipped_jobs:
-            text += f", and {self.skipped_jobs.total()} skipped ({_describe_reasons(self.skipped_jobs)})"
-        text += f"; events: {self.events}"
-        if self.events_without_body:
-            text += f", and {self.events_without_body} skipped without a body"
-        if self.events_without_body or self.skipped["truncated"] or self.skipped_jobs["truncated"]:
-            text += f"; to get all bodies, {BODIES_HINT}"
-        return text
-
-
-def _describe_reasons(skipped: Counter[str]) -> str:
-    return ", ".join(f"{count} {reason}" for reason, count in sorted(skipped.items()))
-
-
-async def list_queues(bus: Connection) -> list[QueueStats]:
-    """Return the node's queues."""
-    if not any("covey-queue" in client.services for client in (await call_broker(bus).status()).parties):
-        return []  # The component starts only when a queue is first used.
-    try:
-        return (await call_queue(bus).stats()).queues
-    except NoService:
-        return []
-
-
-async def list_worked_queues(bus: Connection) -> list[QueueStats]:
-    """Return the queues that have a worker."""
-    return [queue for queue in await list_queues(bus) if queue.workers]
-
-
-async def find_program(bus: Connection) -> Program:
-    """Return what the programs on a node serve and work on."""
-    clients = (await call_broker(bus).status()).parties
-    services = frozenset(name for client in clients if client.role != "component" for name in client.services)
-    return Program(services, frozenset(queue.name for queue in await list_worked_queues(bus)))
-
-
-def require_input(plan: Plan, program: Program) -> None:
-    """Raise Refused if a replay would pass although it has tested nothing."""
-    if any(isinstance(step, CallStep) for step in plan.steps):
-        return
-    if plan.steps and not plan.skipped:
-        return
-    if plan.skipped["truncated"] or plan.skipped_jobs["truncated"] or plan.events_without_body:
-        raise Refused("the recording lacks the bodies that a replay needs", BODIES_HINT)
-    if plan.skipped:
-        raise Refused(f"no recorded call can be repeated: {_describe_reasons(plan.skipped)}")
-    if plan.skipped_jobs:
-        raise Refused(f"no recorded job can be repeated: {_describe_reasons(plan.skipped_jobs)}")
-    services = ", ".join(sorted(program.services)) or "none"
-    message = f"the recording has no call, job or event for the program (its services: {services})"
-    raise Refused(message, "`covey tap read FILE --pairs` shows the recorded calls")
 
 
 class _EncodedReply(KeptReply):
@@ -131,6 +66,7 @@ class Player:
         on_difference: Callable[[Difference], None] = lambda _: None,
     ) -> None:
         self.report = Report()
+        self.failure_log = FailureLog()
         self._bus = bus
         self._wait_until_idle = wait_until_idle
         self._ignored = ignored
@@ -139,18 +75,18 @@ class Player:
 
     async def play(self, recording: Recording, plan: Plan) -> None:
         """Carry out a plan. The program is idle before each call, so that the outcomes do not depend on a race."""
-        self.report.skipped = plan.skipped
-        self.report.skipped_jobs = plan.skipped_jobs
-        self.report.events_without_body = plan.events_without_body
+        self.report.plan = plan
         for topic in recording.durable_topics:
             await self._bus.queue(STAND_IN_QUEUE).subscribe(topic)
         if not plan.steps:
             return
         now = asyncio.get_running_loop().time
         started_at = now()
-        first_at = previous_at = plan.steps[0].record.at
+        first_at = plan.steps[0].record.at
+        previous_at = first_at
         for step in plan.steps:
-            await asyncio.sleep(started_at + (step.record.at - first_at) / self._speed - now())
+            due_at = started_at + (step.record.at - first_at) / self._speed
+            await asyncio.sleep(due_at - now())
             match step:
                 case EventStep():
                     await self._publish(step)
@@ -160,6 +96,37 @@ class Player:
                     await self._wait_until_idle(step.record.at - previous_at)
                     await self._call(step)
             previous_at = step.record.at
+
+    async def finish(self, recording: Recording, watch: FailureWatch) -> None:
+        """Wait until the program is idle, and has retried each job that a retry completed in the recording."""
+        while True:
+            await self._wait_until_idle(math.inf)
+            await watch.catch_up()
+            undecided = compare_failures(recording.failure_log, self.failure_log, self._ignored).undecided
+            retries = [await self._retry(job.queue, job.id) for job in undecided]
+            if not any(retries):
+                return
+
+    async def _retry(self, queue: str, id: str) -> bool:
+        """End a job's delay after a failure, and return whether another attempt follows."""
+        try:
+            job = await call_queue(self._bus).summary(queue=queue, id=id)
+        except JobNotFound:
+            return False
+        if job.state != "delayed":
+            return job.state in ("ready", "running")
+        if job.error and is_intended_delay(job.error):  # The handler may ask for that again without end.
+            return False
+        with suppress(Refused, JobNotFound):  # The delay has ended by itself.
+            await call_queue(self._bus).retry(queue=queue, id=id)
+        return True
+
+    def judge_failures(self, recording: Recording) -> None:
+        """Complete the report, once `failure_log` has everything."""
+        failures = compare_failures(recording.failure_log, self.failure_log, self._ignored)
+        for job in failures.undecided:
+            failures.new.append(f"the job {job.id} of '{job.queue}' has failed, and no retry has completed it")
+        self.report.failures = failures
 
     async def _publish(self, step: EventStep) -> None:
         record = step.record
@@ -181,46 +148,81 @@ class Player:
         self.report.jobs += 1
 
     async def _call(self, step: CallStep) -> None:
+        """Repeat a call and compare its outcome. Raises Timeout, as a handler that still runs could affect the rest."""
         request = step.record
-        reply = None
+        recorded_seconds = step.response.at - request.at if step.response else 0.0
+        timeout = max(recorded_seconds + CALL_MARGIN_SECONDS, request.budget)
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
+        reply = _EncodedReply()
         try:
-            reply = await self._send(request)
-            replayed = {"reply": decode_body(reply)}
-        except CoveyError as error:
+            replayed = await self._send(request, reply, timeout)
+        except (CoveyError, TimeoutError) as error:
+            if isinstance(error, TimeoutError) or now() > deadline - TIMER_TOLERANCE_SECONDS:
+                message = f"a call of {request.topic} has not ended within {timeout:.0f} s"
+                raise Timeout(message, "the program hangs, or the host is overloaded") from None
             replayed = failed_outcome(error)
+            if step.response is None:
+                self.failure_log.handler_failures.append(HandlerFailure(request.topic, error.code, error.message))
         self.report.calls += 1
-        if step.response is None:
-            return
-        recorded = recorded_outcome(step.response)
-        if fields := find_differing_fields(recorded, replayed, self._ignored):
-            arguments = decode_body(bytes(request.body), request.compressed)
-            difference = Difference(request.topic, short_trace_id(request.cause), arguments, recorded, replayed, fields)
-            if reply is not None:
-                difference = difference.without_secrets(reply)
-            self.report.differences.append(difference)
-            self._on_difference(difference)
+        if step.response:
+            self._compare(request, recorded_outcome(step.response), replayed, reply.item)
 
-    async def _send(self, request: Record) -> bytes:
+    def _compare(self, request: Record, recorded: Outcome, replayed: Outcome, encoded_reply: bytes) -> None:
+        fields = find_differing_fields(recorded, replayed, self._ignored)
+        if not fields:
+            return
+        arguments = decode_body(bytes(request.body), request.compressed)
+        difference = Difference(request.topic, short_trace_id(request.cause), arguments, recorded, replayed, fields)
+        if encoded_reply:
+            difference = difference.without_secrets(encoded_reply)
+        self.report.differences.append(difference)
+        self._on_difference(difference)
+
+    async def _send(self, request: Record, reply: _EncodedReply, timeout: float) -> Outcome:
         """Call the program on this node, whichever node the request was for. The values stay as they were encoded."""
         service = service_of(request)
-        method = request.topic.removeprefix(f"{service}.")
+        method = request.topic.removeprefix(f"{service}.").removesuffix(START_SUFFIX)
         arguments = read_body(request, dict[str, msgspec.Raw])
-        timeout = max(request.budget, MIN_CALL_TIMEOUT_SECONDS)
-        reply = _EncodedReply()
-        with headers(request.headers), reply:
-            await self._bus.call(service, method, arguments, timeout=timeout)
-        return reply.item
+        with headers(request.headers):
+            if is_stream(request.topic):
+                return {"reply": {"items": await self._count_items(service, method, arguments, timeout)}}
+            with reply:
+                await self._bus.call(service, method, arguments, timeout=timeout)
+        return {"reply": decode_body(reply.item)}
+
+    async def _count_items(
+        self, service: str, method: str, arguments: dict[str, msgspec.Raw] | None, timeout: float
+    ) -> int:
+        self.report.streams += 1
+        count = 0
+        async with asyncio.timeout(timeout), self._bus.stream(service, method, arguments, timeout=timeout) as stream:
+            async for _ in stream:
+                count += 1
+        return count
 
 
 async def replay_file(bus: Connection, file: Path, wait_until_idle: WaitUntilIdle, ignored: Collection[str]) -> Report:
-    """Replay all of a recording to the programs that run on the node. Raises InvalidFile, OSError or Refused."""
+    """Replay all of a recording to the programs on the node. Raises InvalidFile, OSError, Refused or Timeout."""
     recording = await asyncio.to_thread(_read_recording, file)
     program = await find_program(bus)
     plan = recording.plan(recording.records, program)
     require_input(plan, program)
+    await _remove_done_jobs(bus)
     player = Player(bus, wait_until_idle, ignored=ignored)
-    await player.play(recording, plan)
+    async with watching_failures(bus, player.failure_log) as watch:
+        await player.play(recording, plan)
+        await player.finish(recording, watch)
+    player.judge_failures(recording)
     return player.report
+
+
+async def _remove_done_jobs(bus: Connection) -> None:
+    """Free the ids of an earlier replay's jobs, which would otherwise not run again."""
+    for queue in await list_queues(bus):
+        remaining = queue.done
+        while remaining:
+            remaining = (await call_queue(bus).remove(queue=queue.name, state="done")).remaining
 
 
 def _read_recording(path: Path) -> Recording:

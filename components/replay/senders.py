@@ -1,4 +1,4 @@
-"""Tells which of a recording's clients belonged to a program.
+"""Tells which of a recording's clients belonged to a program. Pure: no I/O.
 
 A recording names clients, such as `client-7@1`, and a program has several. A client is linked to a service by a
 response, and to a queue by asking for its jobs. Its other connections are found by their process id, if the recording
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import msgspec
 from covey.bus.capture.record import Record
 from covey.bus.codec import decode_body
+from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.components.client.built_in import BUILT_IN
 from covey.components.interfaces.queue import SERVICE, job_trace_id
 from covey.errors import Malformed
@@ -24,10 +25,11 @@ Client = tuple[str, int]
 
 @dataclass(frozen=True)
 class Program:
-    """The services that a program serves, and the queues that it works on."""
+    """The services that a program serves, the queues that it works on, and the patterns of the events that it gets."""
 
     services: frozenset[str]
     queues: frozenset[str]
+    patterns: frozenset[str] = frozenset()
 
 
 class _ClientChange(msgspec.Struct):
@@ -51,6 +53,11 @@ class _StartedJobs(msgspec.Struct):
 def service_of(request: Record) -> str:
     """Return the service that a request is addressed to."""
     return request.destination.partition("@")[0]
+
+
+def has_callers_id(record: Record) -> bool:
+    """Whether a message is a request whose caller waits, or the response to one."""
+    return 0 < record.id < FIRST_RECEIPT_ID
 
 
 def is_from_covey(record: Record) -> bool:
@@ -117,7 +124,10 @@ class Senders:
         request = self._open_calls.get(response.cause, {}).pop(key, None)
         if request and not is_from_covey(response):
             self._note(sender, is_own=service_of(request) in self._program.services)
-        if (queue := self._exchanges.pop(key, None)) and (started := read_body(response, _StartedJobs)):
+        queue = self._exchanges.pop(key, None)
+        if queue is None:
+            return
+        if started := read_body(response, _StartedJobs):
             self._job_traces.update(job_trace_id(queue, job.id) for job in started.jobs)
 
     def _take_exchange(self, sender: Client, request: Record) -> None:
@@ -132,7 +142,9 @@ class Senders:
 
     def _take_client_change(self, record: Record) -> None:
         change = read_body(record, _ClientChange)
-        if change is None or record.retained or record.source != f"bus@{record.node}":
+        if change is None:
+            return
+        if record.retained or record.source != f"bus@{record.node}":  # It is the copy of an earlier or a remote event.
             return
         address = f"{change.party}@{record.node}"
         if change.state == "joined":

@@ -1,21 +1,22 @@
-"""Turns a recording into the steps of a replay: events, jobs and calls."""
+"""Turns a recording into the steps of a replay: events, jobs and calls. Pure: no I/O."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import msgspec
 from covey.bus.capture.capture_file import RecordedMessage
 from covey.bus.capture.record import Record
 from covey.bus.capture.whole_body import find_body_defect
-from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.bus.streams import is_stream
 from covey.components.interfaces.queue import DURABLE_HEADER, SERVICE, NewEvent, NewJob, Published, job_trace_id
 from covey.config.secrets.known_secrets import REDACTED
-from covey.errors import Denied, Overloaded
+from covey.errors import Cancelled, Denied, Overloaded
 
+from .failures import FailureLog
 from .outcomes import read_error
-from .senders import Program, Senders, is_from_covey, read_body, service_of
+from .senders import Program, Senders, has_callers_id, is_from_covey, read_body, service_of
 
 _FOLLOWED_TOPICS = ("bus.", "groups.", "registry.", f"{SERVICE}.")
 """The client library follows its node's state with these events, so those of another node would mislead it."""
@@ -62,6 +63,20 @@ class Plan:
     skipped: Counter[str] = field(default_factory=Counter)
     skipped_jobs: Counter[str] = field(default_factory=Counter)
     events_without_body: int = 0
+    other_services: set[str] = field(default_factory=set)
+    """The services that programs have answered for in the recording, and that this one does not serve."""
+
+    @property
+    def lacks_bodies(self) -> bool:
+        """Whether it leaves something out because the recording does not have its body."""
+        return bool(self.skipped["truncated"] or self.skipped_jobs["truncated"] or self.events_without_body)
+
+
+class StreamEnd(msgspec.Struct):
+    """The reply to a stream's request. A recording has this, but not the items. `closed` is set if the reader left."""
+
+    items: int
+    closed: bool = False
 
 
 class _NewJobs(msgspec.Struct):
@@ -78,10 +93,6 @@ def _key(record: Record) -> tuple[int, str, int, float]:
 
 def _node_of(address: str) -> str:
     return address.rpartition("@")[2]
-
-
-def _expects_response(request: Record) -> bool:
-    return 0 < request.id < FIRST_RECEIPT_ID
 
 
 class Recording:
@@ -102,6 +113,11 @@ class Recording:
         """Return the recording of a file's messages."""
         return cls(record for each in messages if not each.is_metadata for record in each.message.records)
 
+    @cached_property
+    def failure_log(self) -> FailureLog:
+        """Its jobs and its failed handlers."""
+        return FailureLog(self.records)
+
     @property
     def called_services(self) -> set[str]:
         """The services to which it has a request."""
@@ -120,15 +136,21 @@ class Recording:
         for record in self._without_copies(selected):
             if senders and senders.is_from_program(record):
                 continue
-            steps: list[Step] = []
             if record.kind == "event" and _is_replayable(record, program):
                 candidates = stored.get((record.source, record.topic), [])
-                steps = [EventStep(record, _take_stored_event(candidates, record))]
+                _add_step(plan, EventStep(record, _take_stored_event(candidates, record)))
             elif program and record.kind == "request":
-                steps = self._read_request(record, program)
-            for step in steps:
-                _add_step(plan, step)
+                for step in self._read_request(record, program):
+                    _add_step(plan, step)
+                if self._is_answered_by_another(record, program):
+                    plan.other_services.add(service_of(record))
         return plan
+
+    def _is_answered_by_another(self, request: Record, program: Program) -> bool:
+        response = self._responses.get(_key(request))
+        if response is None or is_from_covey(request) or is_from_covey(response):
+            return False
+        return service_of(request) not in program.services
 
     def plan_events(self, selected: Iterable[Record], program: Program) -> Plan:
         """Plan the replay of the `selected` events, apart from those that `program` will publish again.
@@ -138,15 +160,18 @@ class Recording:
         plan = self.plan(selected, None)
         senders = Senders(self.records, program)
         traces = self._find_repeated_traces(plan.steps, program, senders)
-        plan.steps = [
-            step for step in plan.steps if not (step.record.cause in traces and senders.is_from_program(step.record))
-        ]
+
+        def is_published_again(event: Record) -> bool:
+            return event.cause in traces and senders.is_from_program(event)
+
+        plan.steps = [step for step in plan.steps if not is_published_again(step.record)]
         return plan
 
     def _find_repeated_traces(self, events: list[Step], program: Program, senders: Senders) -> set[str]:
         """Return the traces in which the program has handled these events, and the jobs that it has added for them."""
         traces = {step.record.cause for step in events if not senders.is_from_program(step.record)} - {""}
-        stored = {(step.stored.topic, step.stored.id) for step in events if isinstance(step, EventStep) and step.stored}
+        stored_events = [step.stored for step in events if isinstance(step, EventStep)]
+        stored = {(event.topic, event.id) for event in stored_events if event}
         for _, event, published in self._read_publications():
             if published and (event.topic, event.id) in stored:
                 traces.update(job_trace_id(queue, published.id) for queue in program.queues)
@@ -170,7 +195,8 @@ class Recording:
             origin = _node_of(record.source)
             if origin in recorded_nodes and origin != str(record.node):
                 continue
-            key = record.source, record.topic, record.id if _expects_response(record) else 0
+            request_id = record.id if has_callers_id(record) else 0  # Each broker numbers one-way requests itself.
+            key = record.source, record.topic, request_id
             if record.retained and key in witnesses:
                 continue
             if witnesses.setdefault(key, record.node) == record.node:
@@ -185,11 +211,12 @@ class Recording:
 
     def _read_publications(self) -> Iterator[tuple[Record, NewEvent, Published | None]]:
         """Yield each answered request to store an event, with that event, and with the result if it was captured."""
-        for record in self._without_copies(
-            each for each in self.records if each.topic.startswith(f"{SERVICE}.publish")
-        ):
+        publications = [each for each in self.records if each.topic.startswith(f"{SERVICE}.publish")]
+        for record in self._without_copies(publications):
+            if record.kind != "request":
+                continue
             response = self._responses.get(_key(record))
-            if record.kind != "request" or response is None or response.kind != "reply":
+            if response is None or response.kind != "reply":
                 continue
             if batch := read_body(record, _NewEvents):
                 results = read_body(response, list[Published | None]) or [None] * len(batch.events)
@@ -204,8 +231,12 @@ class Recording:
         if service in program.services:
             if request.topic.removeprefix(f"{service}.") in _LIBRARY_METHODS:
                 return []
-            return [CallStep(request, response if _expects_response(request) else None)]
-        if is_from_covey(request) or (response and response.kind == "error"):
+            if not has_callers_id(request):
+                return [CallStep(request, None)]
+            return [CallStep(request, response)]
+        if is_from_covey(request):
+            return []
+        if response and response.kind == "error":
             return []
         jobs: list[NewJob | None] = []
         if request.topic in _PUT_TOPICS:
@@ -257,15 +288,22 @@ def _find_skip_reason(step: JobStep | CallStep) -> str | None:
         return defect
     if any(REDACTED in value for value in request.headers.values()):
         return "redacted"
-    if isinstance(step, JobStep) or not _expects_response(request):
+    if isinstance(step, JobStep) or not has_callers_id(request):
         return None
-    if is_stream(request.topic):
-        return "streamed"
     if step.response is None or is_from_covey(step.response):
         return "unanswered"
     if defect := find_body_defect(step.response):
         return defect
+    if is_stream(request.topic) and _has_reader_left(step.response):
+        return "closed early"  # It may be endless, or wait for what later calls cause.
     error = read_error(step.response)
     if error and error.may_have_run is False and error.code in (Denied.code, Overloaded.code):
         return "refused"  # That was due to the caller's role or the load, which a replay does not have.
     return None
+
+
+def _has_reader_left(response: Record) -> bool:
+    if error := read_error(response):
+        return error.code == Cancelled.code
+    end = read_body(response, StreamEnd)
+    return end is None or end.closed

@@ -296,6 +296,158 @@ def test_events_are_replayed_once_beside_a_redacted_job_and_a_failure_gives_exit
     result = play_chain("--calls")
     assert (result.returncode, result.stdout) == (0, "pack\nshipped\n"), result.stderr
     assert "0 different, 0 skipped; jobs: 0, and 1 skipped (1 redacted); events: 1" in result.stderr
-    for broken, text in (("pack", "'pack' has 1 failed job"), ("shipped", "a handler of 'chain.shipped' has failed")):
+    for broken, text in (("pack", "of 'pack' has failed"), ("shipped", "a handler of 'chain.shipped' has failed")):
         result = play_chain("--calls", broken=broken)
         assert (result.returncode, text in result.stderr) == (1, True), result.stderr
+
+
+MILL = """
+import asyncio, covey, os, time
+app = covey.App("mill")
+attempts = []
+state = {}
+
+def fail_if(name):
+    if name in os.environ.get("BROKEN", "").split():
+        raise RuntimeError(f"{name} is broken")
+
+@app.job("grind")
+async def grind(grain: str, bus: covey.Connection) -> None:
+    attempts.append(grain)
+    if grain == "stone":
+        raise ValueError("too hard")
+    if grain == "wet" and attempts.count(grain) == 1:
+        raise ValueError("not dry")
+    if grain == "wet" and os.environ.get("BROKEN") == "never-dry":
+        raise ValueError("not dry")
+    if grain == "rye" and attempts.count(grain) == 1:
+        fail_if("once")
+    if grain == "rye" and os.environ.get("BROKEN") == "later":
+        raise covey.Retry(after=3600)
+    if grain == "rye":
+        fail_if("job")
+
+@app.event("mill.paid", queue="paid")
+async def paid(id: str, bus: covey.Connection) -> None:
+    fail_if("durable")
+    await bus.queue("grind").put("stone")
+    await bus.queue("grind").put("tomorrow", delay=86400)
+
+@app.event("mill.wind")
+def wind(speed: int) -> None:
+    if speed > 9:
+        raise ValueError("a storm")
+    end = time.thread_time() + float(os.environ.get("WORK", "0"))
+    while time.thread_time() < end:
+        pass
+    state["wind"] = speed
+
+@app.method
+async def speed() -> int | None:
+    return state.get("wind")
+
+@app.method
+async def ring() -> None:
+    fail_if("one-way")
+
+@app.method
+async def sacks(count: int):
+    for number in range(count + (os.environ.get("BROKEN") == "longer")):
+        yield number
+    fail_if("stream")
+"""
+
+
+@pytest.fixture(scope="module")
+def recorded_mill(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the mill, and a recording of two nodes. The mill ran on the second, and had some failures."""
+    directory = tmp_path_factory.mktemp("mill")
+    (directory / "mill.py").write_text(MILL)
+    with (
+        running_cluster(2) as cluster,
+        covey.connect_sync(cluster[1].state) as bus,
+        subprocess.Popen([*COVEY, "run", "mill:app"], cwd=directory, env=cluster[2].environment) as mill,
+    ):
+        try:
+            bus.wait_for_service("mill", node=2, timeout=60)
+            bus.publish("mill.paid", "a1", durable=True)
+            for grain in ("rye", "wet"):
+                bus.queue("grind").put(grain).result(timeout=60)
+            bus.publish("mill.wind", 12)
+            bus.publish("mill.wind", 3)
+            with bus.stream("mill", "sacks", count=3, node=2) as sacks:
+                assert list(sacks) == [0, 1, 2]
+            with bus.stream("mill", "sacks", count=10**9, node=2) as sacks:
+                next(iter(sacks))
+            bus.send("mill", "ring", node=2)
+            assert bus.call("mill", "speed", node=2) == 3
+        finally:
+            mill.terminate()
+            mill.wait()
+        assert cluster[1].covey("tap", "snap", str(directory / "mill.pcapng"), "--node", "all").code == 0
+    return directory
+
+
+def play_mill(directory: Path, *variables: str) -> subprocess.CompletedProcess[str]:
+    command = [*COVEY, "tap", "play", "mill.pcapng", "--calls", "--", "env", *variables, *COVEY, "run", "mill:app"]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=200, check=False)
+
+
+@pytest.mark.extended
+def test_a_recording_of_two_nodes_passes_with_its_own_failures_and_a_slower_handler(recorded_mill: Path) -> None:
+    result = play_mill(recorded_mill, "WORK=1", "BROKEN=later")
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
+    counts = "calls: 3 repeated, 0 different, 1 skipped (1 closed early); jobs: 2; events: 3; failures: 0 new, 3 as"
+    assert counts in result.stderr
+
+
+@pytest.mark.extended
+def test_the_command_fails_for_a_job_that_has_attempts_left(recorded_mill: Path) -> None:
+    result = play_mill(recorded_mill, "BROKEN=job durable")
+    assert result.returncode == 1, result.stderr
+    assert "of 'grind' has failed: RuntimeError: job is broken" in result.stderr
+    assert "of 'paid' has failed: RuntimeError: durable is broken" in result.stderr
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("broken", "text"),
+    [
+        ("once", "of 'grind' has failed: RuntimeError: once is broken"),
+        ("never-dry", "of 'grind' has failed: ValueError: not dry"),
+        ("one-way", "a handler of 'mill.ring' has failed"),
+        ("longer", "mill.sacks/stream differs in reply.items"),
+        ("stream", "mill.sacks/stream differs in its outcome"),
+    ],
+)
+def test_the_fixture_fails_only_for_what_the_recording_lacks(
+    recorded_mill: Path,
+    apps: Apps,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    broken: str,
+    text: str,
+) -> None:
+    monkeypatch.setenv("BROKEN", broken)
+    apps.start(load_app(MILL))
+    with pytest.raises(AssertionError, match=text) as raised:
+        apps.replay(recorded_mill / "mill.pcapng")
+    assert "too hard" not in str(raised.value)
+    assert "a storm" not in str(raised.value)
+
+
+@pytest.mark.extended
+def test_the_fixture_passes_with_recorded_failures_and_refuses_events_for_nobody(
+    recorded_mill: Path,
+    apps: Apps,  # noqa: F811
+) -> None:
+    async def ignore(body: object) -> None:
+        pass
+
+    other = covey.App("other")
+    other.event("other.topic")(ignore)
+    apps.start(other)
+    with pytest.raises(covey.Refused, match="no call, job or event"):
+        apps.replay(recorded_mill / "mill.pcapng")
+    apps.start(load_app(MILL))
+    with pytest.warns(RuntimeWarning, match="failures: 0 new, 3 as recorded"):
+        apps.replay(recorded_mill / "mill.pcapng")

@@ -125,6 +125,8 @@ class Producer:
             raise
         if self._stop_reason and not self._has_reader_left:
             raise self._stop_reason
+        if self._has_reader_left:  # A replay must not take this count for the length of the stream.
+            return {"items": self.outflow.sent, "closed": True}
         return {"items": self.outflow.sent}
 
     async def _start(self, confirm_start: Callable[[], None]) -> None:

@@ -5,15 +5,15 @@ from collections.abc import Collection
 
 from covey.bus.messages import TAP_TOPIC
 from covey.bus.polling import Poll
-from covey.bus.server.interface import SubscriptionStatus, call_broker
+from covey.bus.server.interface import call_broker
 from covey.components.client.connection import Connection
-from covey.components.replay.player import find_program, list_worked_queues
+from covey.components.replay.program import find_program, list_queues, list_subscriptions
 from covey.components.replay.senders import Program
 from covey.errors import Timeout
 
 from .process import RunningProgram
 
-READY_TIMEOUT_SECONDS = 30.0
+READY_TIMEOUT_SECONDS = 60.0
 IDLE_TIMEOUT_SECONDS = 60.0
 POLL_SECONDS = 0.01
 
@@ -21,18 +21,15 @@ SETTLE_SECONDS = 0.3
 """A program is ready once its services, queues and subscriptions are unchanged for this long."""
 
 STARTING_SECONDS = 5.0
-"""That time for one that seems to be still starting. An app inside another program never reports that it is ready."""
-
-QUIET_CPU_SECONDS = 0.05
-"""A program that uses more between two looks seems to be starting."""
+"""That time for an app that has not reported that it is ready. One inside another program never does."""
 
 EVENT_HANDLER_SECONDS = 0.3
 """The time that a subscriber gets after it has read its events. A node cannot see when such a handler ends."""
 
-
-async def list_subscriptions(bus: Connection) -> list[SubscriptionStatus]:
-    """Return the subscriptions of the node's programs."""
-    return [each for each in (await call_broker(bus).subscriptions()).subscriptions if not each.builtin]
+_NOTHING_OFFERED = (
+    "it has not served, subscribed or asked for jobs on the node that COVEY_STATE names, "
+    "which `covey.connect()` uses without an argument"
+)
 
 
 async def _has_tap(bus: Connection) -> bool:
@@ -46,49 +43,57 @@ async def wait_until_ready(
     now = asyncio.get_running_loop().time
     offered = None
     changed_at = now()
-    cpu_seconds = 0.0
+    obstacle = _NOTHING_OFFERED
     async for _ in Poll(SETTLE_SECONDS, timeout=READY_TIMEOUT_SECONDS):
-        status = await call_broker(bus).status()
+        is_computing = running.is_computing()  # The questions below would wake it.
         program = await find_program(bus)
-        patterns = {(each.client, each.pattern) for each in await list_subscriptions(bus)}
-        earlier_cpu_seconds, cpu_seconds = cpu_seconds, running.cpu_seconds()
-        has_reader = bool(status.plain_subscribers) or await _has_tap(bus)
-        if (program, patterns, has_reader) != offered:
-            offered = program, patterns, has_reader
+        has_tap = await _has_tap(bus)
+        if (program, has_tap) != offered:
+            offered = program, has_tap
             changed_at = now()
             continue
-        if not (program.services or program.queues or patterns or has_reader):
+        if not (program.services or program.queues or program.patterns or has_tap):
             continue
-        apps = [client for client in status.parties if client.label]
+        apps = [client for client in (await call_broker(bus).status()).parties if client.label]
+        called_labels = {service for service in called_services if any(app.label == service for app in apps)}
         # An app's label is its service, which it serves only after its lifespan has started.
-        if any(app.label in called_services and app.label not in program.services for app in apps):
+        if unserved := called_labels - program.services:
+            obstacle = f"it does not serve {', '.join(sorted(unserved))}"
             continue
-        has_unready_app = running.count_ready() < len({app.pid for app in apps})
-        is_computing = cpu_seconds - earlier_cpu_seconds > QUIET_CPU_SECONDS
-        if not (has_unready_app or is_computing) or now() - changed_at > STARTING_SECONDS:
+        if is_computing:
+            obstacle = "it keeps computing, or the host is overloaded"
+            continue
+        is_reported_ready = running.count_ready() >= len({app.pid for app in apps})
+        if is_reported_ready or now() - changed_at > STARTING_SECONDS:
             return program
-    raise Timeout(
-        f"{name} has not served, subscribed or asked for jobs within {READY_TIMEOUT_SECONDS:g} s",
-        "it must connect to the node that COVEY_STATE names, as `covey.connect()` does without an argument",
-    )
+    raise Timeout(f"{name} is not ready after {READY_TIMEOUT_SECONDS:g} s", obstacle)
 
 
-async def wait_until_idle(bus: Connection, gap_seconds: float) -> None:
+async def wait_until_idle(bus: Connection, running: RunningProgram, program: Program, gap_seconds: float) -> None:
     """Wait until the program has read its events and run the jobs that are due. Raises Timeout.
 
-    The handlers of plain events get no more time than `gap_seconds`, which is what they had in the recording.
+    A handler of a plain event may compute as long as it needs. For other waits, it gets no more than `gap_seconds`,
+    which is what it had in the recording.
     """
     # A look is not atomic, so the program is idle only if two in a row find no work and the same count of ended jobs.
     idle_count = None
     async for _ in Poll(POLL_SECONDS, timeout=IDLE_TIMEOUT_SECONDS):
+        is_computing = running.is_computing()  # The questions below would wake it.
         subscriptions = await list_subscriptions(bus)
-        queues = await list_worked_queues(bus)
+        # A queue whose worker has died still counts, so that its jobs are not overlooked.
+        queues = [queue for queue in await list_queues(bus) if queue.workers or queue.name in program.queues]
         pending = [f"events of '{each.pattern}'" for each in subscriptions if each.backlog != 0]
-        pending += [f"jobs of '{queue.name}'" for queue in queues if queue.ready or queue.running]
+        pending += [f"jobs of '{queue.name}'" for queue in queues if queue.ready > queue.held_up or queue.running]
+        if subscriptions and is_computing:
+            pending.append("a computation")
+        if pending:
+            idle_count = None
+            continue
         ended_count = sum(queue.done + queue.failed + queue.delayed for queue in queues)
-        if not pending and ended_count == idle_count:
+        if ended_count == idle_count:
             return
-        idle_count = None if pending else ended_count
-        if subscriptions and not pending:
+        idle_count = ended_count
+        if subscriptions:
             await asyncio.sleep(min(gap_seconds, EVENT_HANDLER_SECONDS))
-    raise Timeout(f"the program is still busy after {IDLE_TIMEOUT_SECONDS:g} s, with {', '.join(pending) or 'jobs'}")
+    message = f"the program is still busy after {IDLE_TIMEOUT_SECONDS:g} s, with {', '.join(pending) or 'jobs'}"
+    raise Timeout(message, "it hangs or never rests, or the host is overloaded")

@@ -20,6 +20,8 @@ STOP_TIMEOUT_SECONDS = 35.0
 
 MAX_NOTIFICATION_BYTES = 4096
 
+_ACTIVE_STATES = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+
 
 class RunningProgram:
     """A program's first process, which leads the session of all others."""
@@ -28,22 +30,24 @@ class RunningProgram:
         self.process = process
         self._notifications = notifications
         self._ready_count = 0
+        self.was_killed = False
+        """Whether it has ignored the signal to stop for too long."""
 
     def count_ready(self) -> int:
         """Return how many of its processes have reported that they are ready, as they would to systemd."""
         with suppress(BlockingIOError):
             while True:
-                self._ready_count += b"READY=1" in self._notifications.recv(MAX_NOTIFICATION_BYTES)
+                if b"READY=1" in self._notifications.recv(MAX_NOTIFICATION_BYTES):
+                    self._ready_count += 1
         return self._ready_count
 
-    def cpu_seconds(self) -> float:
-        """Return the CPU time that its live processes have used."""
-        seconds = 0.0
+    def is_computing(self) -> bool:
+        """Whether one of its threads runs, or waits for a CPU or a disk. Unlike CPU time, that shows under any load."""
         for member in _list_session(self.process.pid):
             with suppress(psutil.Error):
-                times = member.cpu_times()
-                seconds += times.user + times.system
-        return seconds
+                if any(psutil.Process(thread.id).status() in _ACTIVE_STATES for thread in member.threads()):
+                    return True
+        return False
 
 
 @asynccontextmanager
@@ -69,16 +73,18 @@ async def running_program(command: Sequence[str], state: Path, *, has_input: boo
             yield program
         finally:
             asyncio.get_running_loop().remove_reader(notifications)
-            await _stop(process)
+            await _stop(program)
 
 
-async def _stop(process: asyncio.subprocess.Process) -> None:
+async def _stop(program: RunningProgram) -> None:
+    process = program.process
     try:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGTERM)
         async for _ in Poll(0.05, timeout=STOP_TIMEOUT_SECONDS):
             if not _list_session(process.pid):
                 return
+        program.was_killed = True
         print_warning(f"killing the program, which has not stopped within {STOP_TIMEOUT_SECONDS:g} s of SIGTERM")
     finally:  # Another Ctrl-C also leads here.
         for member in _list_session(process.pid):

@@ -6,6 +6,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from itertools import batched
 from typing import Any
 
@@ -22,13 +23,16 @@ from covey.cli.tap.views.summary import format_count
 from covey.cli.tap.views.view import View
 from covey.components.client.connection import Connection, connect
 from covey.components.interfaces.registry import call_registry
+from covey.components.replay.failure_watch import list_jobs_with_errors, watching_failures
 from covey.components.replay.outcomes import Difference
-from covey.components.replay.player import BODIES_HINT, Player, list_worked_queues, require_input
-from covey.components.replay.steps import Recording
-from covey.errors import CoveyError
+from covey.components.replay.player import Player
+from covey.components.replay.program import find_program, list_queues, list_subscriptions
+from covey.components.replay.report import BODIES_HINT, Report, require_input
+from covey.components.replay.senders import Program
+from covey.components.replay.steps import Plan, Recording
+from covey.errors import CoveyError, Timeout
 
-from .activity import list_subscriptions, wait_until_idle, wait_until_ready
-from .failures import describe_failed_jobs, watching_handlers
+from .activity import IDLE_TIMEOUT_SECONDS, wait_until_idle, wait_until_ready
 from .node import running_node
 from .process import RunningProgram, running_program
 
@@ -56,7 +60,8 @@ def play_to_program(
     view = View(stream, True)
     source = EventSource(iter(messages), view, filter, speed, node)
     if calls:
-        selected = select_messages(messages, view, filter, None if node is None else source.node.number)
+        node_number = None if node is None else source.node.number
+        selected = select_messages(messages, view, filter, node_number)
     else:
         selected = list(source.events())
     replay = ProgramReplay(
@@ -92,11 +97,14 @@ class ProgramReplay:
     has_input: bool
     """Whether the program may read standard input."""
     stream: Stream
-    _failed_topics: set[str] = field(default_factory=set, init=False)
+    _player: Player | None = field(default=None, init=False)
+    """It exists once the program is ready."""
+    _is_complete: bool = field(default=False, init=False)
+    """Whether the program has got everything. With calls, it must also have handled that."""
     _watches: AsyncExitStack = field(default_factory=AsyncExitStack, init=False)
 
     async def run(self) -> int:
-        """Return the program's exit code, or with calls 1 if an outcome differs or a job or a handler has failed."""
+        """Return the program's exit code, or with calls 1 if it has not behaved as recorded."""
         task = asyncio.current_task()
         assert task is not None
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -104,79 +112,116 @@ class ProgramReplay:
         async with running_node(self.node_name) as state, connect(state) as bus:
             for batch in batched(self.keys.items(), CONCURRENT_PUTS, strict=False):
                 await asyncio.gather(*(call_registry(bus).put(key=key, value=value) for key, value in batch))
-            player = Player(
-                bus,
-                lambda gap_seconds: wait_until_idle(bus, gap_seconds),
-                ignored=self.ignored,
-                speed=self.speed,
-                on_difference=self._print_difference,
-            )
+            # The watch outlasts the program, whose handlers can still fail while it stops.
             async with self._watches, running_program(self.command, state, has_input=self.has_input) as running:
-                is_complete = await self._play_while_running(bus, player, running)
+                await self._play_while_running(bus, running)
                 has_exited = running.process.returncode is not None
-            failures = await describe_failed_jobs(bus)
-        failures += [f"a handler of '{topic}' has failed" for topic in sorted(self._failed_topics)]
-        for failure in failures:
-            print_warning(failure)
+            await _report_waiting_jobs(bus)
+            report = await self._complete_report(bus)
         code = await running.process.wait()
         if code == -signal.SIGTERM and not has_exited:  # That was the signal to stop.
             code = 0
-        code = code if code >= 0 else 128 - code
-        print_note(player.report.describe() if self.repeats_calls else f"events: {player.report.events}")
-        if not is_complete:
+        if code < 0:
+            code = 128 - code
+        self._print_result(report, code)
+        if self.repeats_calls and (report.has_failed or running.was_killed):
+            return 1
+        return code
+
+    async def _complete_report(self, bus: Connection) -> Report:
+        if self._player is None:
+            return Report()
+        if not self.repeats_calls:  # There is no watch, because the program may be a tap itself.
+            for job in await list_jobs_with_errors(bus):
+                self._player.failure_log.take_listed(job)
+        self._player.judge_failures(self.recording)
+        return self._player.report
+
+    def _print_result(self, report: Report, code: int) -> None:
+        """Print the failures and the counts. Raises CoveyError if the program has exited amid the calls."""
+        for failure in report.failures.new:
+            print_warning(failure)
+        print_note(report.describe() if self.repeats_calls else f"events: {report.events}")
+        if not self._is_complete:
             message = f"{self.command[0]} exited with code {code} before the end of the replay"
             if self.repeats_calls:
                 raise CoveyError(message, "a program must keep running to get the recorded calls")
             print_note(message)
         elif code:
             print_note(f"{self.command[0]} exited with code {code}")
-        has_failed = self.repeats_calls and (player.report.differences or failures)
-        return 1 if has_failed else code
 
-    async def _play_while_running(self, bus: Connection, player: Player, running: RunningProgram) -> bool:
-        """Play until the program is idle or has exited. Return whether it has got everything."""
-        playing = asyncio.create_task(self._play(bus, player, running))
+    async def _play_while_running(self, bus: Connection, running: RunningProgram) -> None:
+        """Play until the program is idle or has exited."""
+        playing = asyncio.create_task(self._play(bus, running))
         exited = asyncio.create_task(running.process.wait())
         try:
             await asyncio.wait({playing, exited}, return_when=asyncio.FIRST_COMPLETED)
-            if not playing.done():
-                return False
-            await playing
-            is_awaited = any(each.pattern in (END_TOPIC, "replay.*") for each in await list_subscriptions(bus))
-            body = msgspec.msgpack.encode({"events": player.report.events})
-            if not is_awaited:
-                await wait_until_idle(bus, math.inf)
-            await call_broker(bus).tap_play(topic=END_TOPIC, body=body)
-            if is_awaited:
-                print_note(f"replay finished; waiting for {self.command[0]} to exit")
-                await exited
-            else:
-                await wait_until_idle(bus, math.inf)
-                await _report_delayed_jobs(bus)
-            return True
+            if playing.done():
+                await playing
         finally:
             playing.cancel()
             exited.cancel()
             await asyncio.gather(playing, exited, return_exceptions=True)
 
-    async def _play(self, bus: Connection, player: Player, running: RunningProgram) -> None:
+    async def _play(self, bus: Connection, running: RunningProgram) -> None:
         program = await wait_until_ready(bus, running, self.command[0], self.recording.called_services)
+        until_idle = partial(wait_until_idle, bus, running, program)
+        player = Player(bus, until_idle, ignored=self.ignored, speed=self.speed, on_difference=self._print_difference)
+        self._player = player
         if self.repeats_calls:
-            plan = self.recording.plan(self.selected, program)
-            require_input(plan, program)
-            await self._watches.enter_async_context(watching_handlers(bus, self._failed_topics))
+            await self._play_calls(bus, player, program)
         else:
-            plan = self.recording.plan_events(self.selected, program)
-        if plan.events_without_body and not self.repeats_calls:
+            await self._play_events(player, program)
+        self._is_complete = True
+        is_awaited = any(each.pattern in (END_TOPIC, "replay.*") for each in await list_subscriptions(bus))
+        if not (is_awaited or self.repeats_calls):
+            await until_idle(math.inf)
+        await call_broker(bus).tap_play(topic=END_TOPIC, body=msgspec.msgpack.encode({"events": player.report.events}))
+        if is_awaited:
+            await self._wait_for_exit(running)
+        else:
+            await until_idle(math.inf)
+
+    async def _play_events(self, player: Player, program: Program) -> None:
+        plan = self.recording.plan_events(self.selected, program)
+        if plan.events_without_body:
             count = format_count(plan.events_without_body, "event")
             print_warning(f"skipping {count} without a recorded body; {BODIES_HINT}")
         await player.play(self.recording, plan)
+
+    async def _play_calls(self, bus: Connection, player: Player, program: Program) -> None:
+        plan = self.recording.plan(self.selected, program)
+        require_input(plan, program)
+        watch = await self._watches.enter_async_context(watching_failures(bus, player.failure_log))
+        await player.play(self.recording, plan)
+        await player.finish(self.recording, watch)
+        self._refuse_late_start(plan, program, await find_program(bus))
+
+    def _refuse_late_start(self, plan: Plan, planned: Program, current: Program) -> None:
+        """Raise Timeout if a part of the program has missed its calls or jobs, because it had not started yet."""
+        late = (current.services - planned.services) | (current.queues - planned.queues)
+        if not late:
+            return
+        planned_records = {id(step.record) for step in plan.steps}
+        if all(id(step.record) in planned_records for step in self.recording.plan(self.selected, current).steps):
+            return
+        message = f"the program has started {', '.join(sorted(late))} only after the replay had begun"
+        raise Timeout(message, "it must offer all its services and queues without a pause in between")
+
+    async def _wait_for_exit(self, running: RunningProgram) -> None:
+        """Wait for a program that ends by itself. With calls, this raises Timeout, as it has been idle already."""
+        print_note(f"replay finished; waiting for {self.command[0]} to exit")
+        timeout = IDLE_TIMEOUT_SECONDS if self.repeats_calls else None
+        try:
+            await asyncio.wait_for(running.process.wait(), timeout)
+        except TimeoutError:
+            raise Timeout(f"{self.command[0]} has not exited within {timeout:g} s of `{END_TOPIC}`") from None
 
     def _print_difference(self, difference: Difference) -> None:
         self.stream.line(asdict(difference), difference.describe())
 
 
-async def _report_delayed_jobs(bus: Connection) -> None:
-    for queue in await list_worked_queues(bus):
+async def _report_waiting_jobs(bus: Connection) -> None:
+    for queue in await list_queues(bus):
         if queue.delayed:
             print_note(f"the queue '{queue.name}' has {format_count(queue.delayed, 'job')} left for later")
