@@ -21,6 +21,7 @@ from .values import models, nesting
 from .values.arrays import packing
 from .values.arrays.layout import BIN_32, MIN_LONG_BYTES
 from .values.arrays.splicing import Parts, SplicingEncoder
+from .values.secret_fields import wrap_secrets
 
 MAX_ENVELOPE_BYTES = 16 * 1024
 """Maximum envelope size in bytes."""
@@ -181,6 +182,8 @@ def encode_with_secrets(
     also take only plain data, so they get arrays as lists. What is already encoded, such as a job's body, is unchanged.
     `own_topics` has their `topic_prefixes`. Large bytes and arrays are copied only by `join`, whose result is returned.
     """
+    if "pydantic" in sys.modules:
+        value = wrap_secrets(value)
     encode_value: Callable[[Any], Any] = encode
     if type(value) is bytes and MIN_LONG_BYTES <= len(value) <= MAX_BODY_BYTES:
         encode_value = _list_bytes_parts
@@ -387,8 +390,9 @@ def _sendable_values(values: object) -> dict[str, Any]:
     sendable = {}
     for key, value in values.items():
         try:
+            value = wrap_secrets(value)  # The text of a record then hides them.
             sendable[_printable(key)] = scrub_data(packing.decode_as_lists(encode(value)))
-        except (*DECODE_ERRORS, OverflowError, TooLarge):
+        except (*DECODE_ERRORS, OverflowError, TooLarge, UsageError):
             sendable[_printable(key)] = _printable(value)
     return sendable
 

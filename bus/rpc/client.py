@@ -59,6 +59,7 @@ from covey.bus.transport.priorities import USER_LABEL, is_for_user, without_user
 from covey.bus.transport.trust import RateLimit
 from covey.bus.values.arrays.splicing import Parts
 from covey.bus.values.pydantic_types import is_model
+from covey.bus.values.secret_fields import wrap_secrets
 from covey.config.fields.quantity_text import DurationLike, to_seconds
 from covey.errors import (
     ConnectionLost,
@@ -552,7 +553,7 @@ class Client:
             # This is the fast path for frequent publishers. It is inlined, because calling `add` would take longer than
             # all of it.
             try:
-                item = encode(body)
+                item = encode(wrap_secrets(body) if "pydantic" in sys.modules else body)
             except TypeError, ValueError, OverflowError, RecursionError:
                 pass  # The general path below reports the error.
             else:

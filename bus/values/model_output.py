@@ -9,6 +9,7 @@ from copy import deepcopy
 from typing import Any
 
 from .pydantic_types import cache_by_annotation, list_parts, read_computed_keys, read_config, read_fields
+from .secret_fields import wrap_secrets
 
 
 @cache_by_annotation
@@ -56,6 +57,7 @@ def list_rejected_defaults(value: Any, unset: frozenset[str]) -> list[str]:
             data = value.__pydantic_serializer__.to_python(value, exclude_unset=True, **_BY_NAME)
             data |= {name: deepcopy(getattr(value, name)) for name in unset - omitted}
             copy = value.__pydantic_validator__.validate_python(data, strict=False, by_alias=False, by_name=True)
+            copy = wrap_secrets(copy)  # The value's secret defaults are wrapped too.
             return all(getattr(copy, name) == getattr(value, name) for name in static | (unset - omitted))
         return False
 

@@ -24,6 +24,7 @@ from .arrays import dtypes, fitting, packing
 from .model_input import find_preparer, read_options
 from .model_output import sends_computed_fields
 from .pydantic_types import StandIn, is_model, is_pydantics
+from .result_annotations import DeclaredModel
 from .stand_ins import explain_failure
 
 MAX_ENCODED_BYTES = 16 * 1024 * 1024
@@ -55,20 +56,6 @@ msgspec itself sends enums, and the subclasses of containers and of UUID.
 
 _TEXT_MODULES = frozenset({"ipaddress", "fractions", "zoneinfo"})
 """The modules whose classes are sent as their text, from which pydantic rebuilds them."""
-
-
-class DeclaredModel:
-    """A result to send as an instance of `cls`, one of pydantic's classes, of which it may be a subclass.
-
-    `limit_dump` limits the records that pydantic does not know, and therefore leaves whole in what it dumps.
-    """
-
-    __slots__ = ("cls", "limit_dump", "value")
-
-    def __init__(self, cls: Any, value: Any, limit_dump: Callable[[Any], Any] | None) -> None:
-        self.cls = cls
-        self.value = value
-        self.limit_dump = limit_dump
 
 
 def register_type[T](cls: type[T], encode: Callable[[T], object], decode: Callable[[Any], T] | None = None) -> None:
@@ -136,13 +123,17 @@ def _find_dump(cls: Any, is_result: bool) -> tuple[Callable[[Any], Any], unset_f
         cls.model_rebuild(raise_errors=False)
     # Computed fields are only for results: as an argument, such a field would be an unknown one.
     options = {"by_alias": True, "round_trip": not (is_result and sends_computed_fields(cls))}
-    if is_model(cls) and _overrides(cls, "model_dump"):
+    is_overridden = is_model(cls) and _overrides(cls, "model_dump")
+    dump: Callable[..., Any]
+    if is_overridden:
         dump = partial(_call_model_dump, cls, options)
-        dump_result = partial(_check_and_dump, cls, dump)
     else:
         dump = partial(cls.__pydantic_serializer__.to_python, **options)
-        dump_result = partial(_dump_result, cls, dump, partial(dump, warnings="error"))
-    return dump_result if is_result else dump, unset_fields.read_layout(cls)
+    if is_result and not is_overridden and stray_records.is_checked_by_pydantic(cls):
+        dump = partial(_dump_result, cls, dump, partial(dump, warnings="error"))
+    elif is_result:
+        dump = partial(_check_and_dump, cls, dump)
+    return dump, unset_fields.read_layout(cls)
 
 
 def _dump_result(cls: Any, dump: Callable[[Any], Any], dump_strictly: Callable[[Any], Any], value: Any) -> Any:

@@ -10,6 +10,20 @@ SCALARS = (int, float, str, bytes)
 _OWN_PACKAGES = tuple(f"covey.{name}." for name in ("bus", "cli", "components", "config", "controllers", "plugins"))
 
 
+class DeclaredModel:
+    """A result to send as an instance of `cls`, one of pydantic's classes, of which it may be a subclass.
+
+    `limit_dump` limits the records that pydantic does not know, and therefore leaves whole in what it dumps.
+    """
+
+    __slots__ = ("cls", "limit_dump", "value")
+
+    def __init__(self, cls: Any, value: Any, limit_dump: Callable[[Any], Any] | None) -> None:
+        self.cls = cls
+        self.value = value
+        self.limit_dump = limit_dump
+
+
 def needs_walk(annotation: Any) -> bool:
     """Whether a value of this type could have more than may be sent."""
     parts = list_parts(annotation)

@@ -13,7 +13,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from . import models, registered_types, stand_ins, stray_records
+from . import models, registered_types, secret_fields, stand_ins, stray_records
 from .model_input import find_preparer
 from .pydantic_types import (
     RecordField,
@@ -28,13 +28,13 @@ from .pydantic_types import (
 )
 from .result_annotations import (
     SCALARS,
+    DeclaredModel,
     admits,
     flatten,
     has_serializer,
     is_a,
     is_container,
     is_opaque,
-    is_secret,
     list_exclusions,
     list_item_types,
     make_mismatch,
@@ -44,7 +44,7 @@ from .result_annotations import (
 Limit = Callable[[Any], Any]
 
 _LISTS = (list, tuple, set, frozenset, deque)
-_ALWAYS_KEPT = (type(None), msgspec.Raw, models.DeclaredModel, BaseException, Awaitable)
+_ALWAYS_KEPT = (type(None), msgspec.Raw, DeclaredModel, BaseException, Awaitable)
 
 
 def find_limiter(annotation: Any) -> Limit | None:
@@ -89,10 +89,11 @@ class _Limiter:
         for base in cls.__mro__:
             if records := [record for record in self._records if record.cls is base]:
                 return records[0].limit_instance if len(records) == 1 else partial(self._convert, records)
-        if issubclass(cls, _ALWAYS_KEPT) or any(admits(member, cls) for member in self._others):
+        if issubclass(cls, _ALWAYS_KEPT):
             return _keep
-        if issubclass(cls, str | bytes) and (secrets := list(filter(is_secret, self._others))):
-            return class_of(secrets[0])  # type: ignore[no-any-return]
+        wrap_secret = secret_fields.find_wrapper(self._members) or _keep
+        if any(admits(member, cls) for member in self._others):
+            return wrap_secret
         if conversion := _find_conversion(cls):
             is_declared = any(admits(member, cls) for member in self._members)
             return _keep if is_declared else lambda value: self.limit(conversion.encode(value))
@@ -103,7 +104,7 @@ class _Limiter:
         has_parts = is_record(cls) or issubclass(cls, (Mapping, *_LISTS))
         is_lone_scalar = issubclass(cls, SCALARS) and not self._is_item
         if not has_parts and (is_lone_scalar or self._others or not self._records):
-            return _keep
+            return wrap_secret
         return partial(self._convert, self._records)
 
     def _convert(self, records: list[_RecordLimiter], value: Any) -> Any:
@@ -160,8 +161,9 @@ class _RecordLimiter:
         if not has_own_fields(self.cls):
             return self._limit_attributes
         if get_args(self._record):  # The serializer of a generic dataclass does not know its arguments.
-            return _make_serializer(self._record)
-        return partial(models.DeclaredModel, self.cls, limit_dump=self._limit_dump if self._opaque_limiters else None)
+            serialize = _make_serializer(self._record)
+            return lambda value: serialize(self._check_fields(value))
+        return partial(DeclaredModel, self.cls, limit_dump=self._limit_dump if self._opaque_limiters else None)
 
     def read(self, value: Any) -> dict[str, Any]:
         """Return the record's fields that a value has, by their names."""
@@ -297,8 +299,10 @@ def _make_serializer(annotation: Any) -> Limit:
     from pydantic_core import PydanticSerializationError
 
     adapter: TypeAdapter[Any] = TypeAdapter(tuple[annotation], config={"arbitrary_types_allowed": True})
+    wrap_secrets = secret_fields.find_wrapper([annotation]) or secret_fields.wrap_secrets
 
     def serialize(value: Any) -> Any:
+        value = wrap_secrets(value)  # The dump no longer has the records that declare them.
         try:  # With a warning, pydantic would send a value of another type whole.
             return adapter.dump_python((value,), by_alias=True, round_trip=True, warnings="error")[0]
         except PydanticSerializationError:

@@ -6,17 +6,31 @@ Nothing is copied or changed.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import cache, cached_property, partial
 from itertools import chain
-from typing import Any, get_args
+from pathlib import PurePath
+from typing import Any, Literal, Union, get_args
+from uuid import UUID
 
 from . import registered_types
-from .pydantic_types import cache_by_annotation, class_of, has_own_fields, is_pydantics, is_record, read_fields
+from .pydantic_types import (
+    cache_by_annotation,
+    class_of,
+    has_own_fields,
+    is_pydantics,
+    is_record,
+    list_parts,
+    read_fields,
+)
 from .result_annotations import admits, flatten, has_serializer, is_a, is_container, is_users_record, make_mismatch
 
 Check = Callable[[Any], Any]
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_WARNING_CLASSES = _SCALARS | {Any, Union, list, tuple, set, dict, date, datetime, time, timedelta, Decimal, UUID}
 
 
 def find_check(annotations: Iterable[Any]) -> Check | None:
@@ -29,6 +43,21 @@ def find_check(annotations: Iterable[Any]) -> Check | None:
 def find_record_check(record: Any) -> Check:
     """Return the function that checks the fields of a record's instances."""
     return partial(_check_attributes, _place_fields([record], is_in_model=False))
+
+
+def is_checked_by_pydantic(record: Any) -> bool:
+    """Whether pydantic warns of a stray record in any field of one of its classes, which is quicker than a check.
+
+    It does not for a `Literal`, a `Sequence`, a pattern and others, so only the types that are known to warn count.
+    """
+    classes = map(class_of, list_parts(record, enters_models=True))
+    return all(map(_has_warning, classes))
+
+
+def _has_warning(cls: Any) -> bool:
+    if not isinstance(cls, type):  # Metadata and type variables say nothing about a value.
+        return cls is not Literal
+    return cls in _WARNING_CLASSES or is_record(cls) or issubclass(cls, Enum | PurePath)
 
 
 class _Place:

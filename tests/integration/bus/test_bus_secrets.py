@@ -50,6 +50,36 @@ async def test_a_senders_secrets_are_hidden_on_every_node(folder: Path) -> None:
             assert "ann" in shown and "<redacted>" in shown and "hunter2" not in shown
 
 
+async def test_plain_text_in_a_secret_field_is_hidden(folder: Path) -> None:
+    class Token(msgspec.Struct):
+        text: SecretStr
+
+    login = Login(user="ann", password=SecretStr(""))
+    login.password = "hunter2"
+    sent = {"user": "ann", "password": "hunter2"}
+
+    def get(token: Token) -> Login:
+        assert token.text == SecretStr("hunter3")
+        return login
+
+    async def each() -> AsyncIterator[Login]:
+        yield login
+
+    async with (
+        cluster(folder, 1) as (bus,),
+        bus.serve("vault", {"get": get, "each": each}),
+        bus.subscribe("login") as events,
+    ):
+        assert await bus.call("vault", "get", token=Token("hunter3")) == sent
+        async with bus.stream("vault", "each") as stream:
+            assert [item async for item in stream] == [sent]
+        for body in ("first", "second", login, Token("hunter3")):  # The later events join a batch.
+            await bus.publish("login", body)
+        assert [(await events.get(10)).body for _ in range(4)] == ["first", "second", sent, {"text": "hunter3"}]
+        shown = await read_tap(bus)
+        assert "ann" in shown and "hunter" not in shown
+
+
 @pytest.mark.parametrize("kind", [ValueError, covey.CoveyError])
 async def test_a_secret_that_a_calls_error_quotes_is_redacted(folder: Path, kind: type[Exception]) -> None:
     def enter(password: str) -> None:
