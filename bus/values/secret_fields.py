@@ -70,8 +70,12 @@ def find_wrapper(annotations: Iterable[Any]) -> Callable[[Any], Any] | None:
 def _has_secret_field(values: Iterable[Any]) -> bool:
     """Whether these values contain a record with a secret field. This runs for each message, so it calls little."""
     for value in values:
-        cls = type(value)
+        cls: type = type(value)
         if cls in _SCALAR_CLASSES:
+            continue
+        if cls is dict:
+            if _has_secret_field(value.values()):
+                return True
             continue
         if cls is DeclaredModel:
             value = value.value

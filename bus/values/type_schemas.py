@@ -50,6 +50,22 @@ def describe_with_pydantic(annotation: Any, mode: Mode) -> dict[str, Any]:
     return described or {"title": name}
 
 
+def drop_secret_defaults(schema: Any) -> None:
+    """Remove the default of each secret field from a schema. pydantic hides it only if it is a secret itself."""
+    for part in _list_objects(schema):
+        fields = part.get("properties")
+        for field in fields.values() if isinstance(fields, dict) else ():
+            if isinstance(field, dict) and any(each.get("format") == "password" for each in _list_objects(field)):
+                field.pop("default", None)
+
+
+def _list_objects(data: Any) -> list[dict[str, Any]]:
+    """Return all objects in JSON data."""
+    if isinstance(data, dict):
+        return [data, *_list_objects(list(data.values()))]
+    return [each for item in data for each in _list_objects(item)] if isinstance(data, list) else []
+
+
 def _translate(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
     """Return an annotation that pydantic knows, and whose values are sent in the same form."""
     from .pydantic_validation import as_typed_dict, is_known_to_pydantic

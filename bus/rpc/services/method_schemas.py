@@ -10,7 +10,7 @@ import msgspec
 from covey.bus.annotations import evaluate_annotation
 from covey.bus.values import models
 from covey.bus.values.pydantic_types import list_members, list_parts
-from covey.bus.values.type_schemas import Mode, describe_type, describe_with_pydantic
+from covey.bus.values.type_schemas import Mode, describe_type, describe_with_pydantic, drop_secret_defaults
 from covey.errors import CoveyError, UsageError
 
 
@@ -55,7 +55,9 @@ def describe_result(result_type: Any) -> dict[str, Any]:
         try:
             return _make_schema(result_type, "serialization")
         except UsageError:  # A type that cannot be received, such as an ambiguous union, can still be sent.
-            return describe_with_pydantic(result_type, "serialization")
+            schema = describe_with_pydantic(result_type, "serialization")
+            drop_secret_defaults(schema)
+            return schema
     except Exception:  # Serving does not depend on this annotation, so it can be any expression.
         return {}
 
@@ -90,4 +92,6 @@ def _awaited_type(annotation: Any) -> Any:
 
 
 def _make_schema(annotation: Any, mode: Mode = "validation") -> dict[str, Any]:
-    return msgspec.json.schema(models.adapt(annotation), schema_hook=partial(describe_type, mode=mode))
+    schema = msgspec.json.schema(models.adapt(annotation), schema_hook=partial(describe_type, mode=mode))
+    drop_secret_defaults(schema)
+    return schema

@@ -50,6 +50,19 @@ async def test_a_senders_secrets_are_hidden_on_every_node(folder: Path) -> None:
             assert "ann" in shown and "<redacted>" in shown and "hunter2" not in shown
 
 
+async def test_describe_omits_the_plain_default_of_a_secret_field(folder: Path) -> None:
+    class Settings(BaseModel):
+        user: str = "ann"
+        password: SecretStr | None = "hunter2"
+
+    def update(settings: Settings, token: SecretStr = "hunter3") -> Settings:
+        return settings
+
+    async with cluster(folder, 1) as (bus,), bus.serve("vault", {"update": update}):
+        described = repr(await bus.call("vault", "describe"))
+    assert "'ann'" in described and "hunter" not in described
+
+
 async def test_plain_text_in_a_secret_field_is_hidden(folder: Path) -> None:
     class Token(msgspec.Struct):
         text: SecretStr
