@@ -41,9 +41,10 @@ class FailureWatch:
 
     async def catch_up(self) -> None:
         """Add all that has happened so far. Raises Overloaded if the tap has lost a message."""
+        listed = await list_jobs_with_errors(self._bus)  # The tap then has each listed error that a worker reported.
         while await self._fetch(wait=0.0):
             pass
-        for job in await list_jobs_with_errors(self._bus):
+        for job in listed:
             self._log.take_listed(job)
 
     async def follow(self) -> None:

@@ -55,7 +55,7 @@ class JobHistory:
     def failures(self) -> list[JobError]:
         """Its errors, apart from those with which the handler has only asked to run later."""
         errors = list(self.errors.values())
-        failures = [error for error in errors if not is_intended_delay(error)]
+        failures = [error for error in errors if not _is_intended_delay(error)]
         if self.has_failed_for_good and not failures:  # The delays have used up its attempts.
             return errors[-1:]
         return failures
@@ -70,7 +70,7 @@ class HandlerFailure:
     message: str
 
 
-def is_intended_delay(error: JobError) -> bool:
+def _is_intended_delay(error: JobError) -> bool:
     """Whether a job's handler has only asked to run later."""
     is_unhandled = any(name.startswith(_UNHANDLED_CLASSES) for name in error.classes or ())
     return error.code == Retry.code and not is_unhandled
@@ -101,8 +101,9 @@ class FailureLog:
         if listed.error is None:
             return
         job = self._find_job(listed.queue, listed.id)
-        job.has_failed_for_good = listed.state == "failed"
-        job.is_done = False  # The queue may have rejected the result.
+        if listed.state == "failed":
+            job.has_failed_for_good = True
+            job.is_done = False  # The queue may have rejected the result.
         if all(error.code != listed.error.code for error in job.errors.values()):
             job.errors[None, len(job.errors)] = listed.error
 

@@ -23,7 +23,7 @@ from covey.components.interfaces.queue import DURABLE_HEADER, NewEvent, call_que
 from covey.errors import CoveyError, JobNotFound, Refused, Timeout
 
 from .failure_watch import FailureWatch, watching_failures
-from .failures import FailureLog, HandlerFailure, compare_failures, is_intended_delay
+from .failures import FailureLog, HandlerFailure, compare_failures
 from .outcomes import Difference, Outcome, failed_outcome, find_differing_fields, recorded_outcome
 from .program import find_program, list_queues
 from .report import Report, require_input
@@ -99,27 +99,18 @@ class Player:
 
     async def finish(self, recording: Recording, watch: FailureWatch) -> None:
         """Wait until the program is idle, and has retried each job that a retry completed in the recording."""
+        retried: set[tuple[str, str, int]] = set()  # A job is retried once for each of its failures.
         while True:
             await self._wait_until_idle(math.inf)
             await watch.catch_up()
             undecided = compare_failures(recording.failure_log, self.failure_log, self._ignored).undecided
-            retries = [await self._retry(job.queue, job.id) for job in undecided]
-            if not any(retries):
+            due = {(job.queue, job.id, len(job.failures)) for job in undecided} - retried
+            if not due:
                 return
-
-    async def _retry(self, queue: str, id: str) -> bool:
-        """End a job's delay after a failure, and return whether another attempt follows."""
-        try:
-            job = await call_queue(self._bus).summary(queue=queue, id=id)
-        except JobNotFound:
-            return False
-        if job.state != "delayed":
-            return job.state in ("ready", "running")
-        if job.error and is_intended_delay(job.error):  # The handler may ask for that again without end.
-            return False
-        with suppress(Refused, JobNotFound):  # The delay has ended by itself.
-            await call_queue(self._bus).retry(queue=queue, id=id)
-        return True
+            retried |= due
+            for queue, id, _ in due:
+                with suppress(Refused, JobNotFound):  # The delay has ended by itself.
+                    await call_queue(self._bus).retry(queue=queue, id=id)
 
     def judge_failures(self, recording: Recording) -> None:
         """Complete the report, once `failure_log` has everything."""
