@@ -1143,7 +1143,7 @@ async def connect(
     endpoint: str = "",
     read_only: bool = False,
 ) -> AsyncIterator[Client]:
-    """Connect to the daemon of a state directory (default: $COVEY_STATE or /var/lib/covey); raises NoDaemon.
+    """Connect to the daemon of a state directory (default: as `resolve_state` chooses); raises NoDaemon.
 
     `name` is the client's name on the bus (default: assigned by the broker). `endpoint` is used inside a daemon.
     With `read_only`, the connection reads what its user may read, and changes nothing.

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from covey.config.state_location import default_state_dir
 from support.liveness.results import liveness_status
 
 COMMAND_LINES = [
@@ -38,7 +39,7 @@ def test_state_directory_comes_from_environment_or_default(covey, bus) -> None:
     covey("liveness", "status", env={"COVEY_STATE": "/some/where"})
     assert bus.state == Path("/some/where")
     covey("liveness", "status")
-    assert bus.state == Path("/var/lib/covey")
+    assert bus.state == Path(default_state_dir()).expanduser()
 
 
 @pytest.mark.parametrize(("typed", "seconds"), [("500ms", 0.5), ("3s", 3), ("1.5m", 90), ("1h", 3600)])

@@ -32,6 +32,7 @@ def write_node_file(secret: Path, text: str) -> Path:
 
 def test_the_section_is_a_complete_node_file(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "db1.example.org")
+    monkeypatch.setenv("HOME", str(secret.parent))
     config = load_node(write_node_file(secret, FILE))
     assert (config.node.name, config.node.adapters, config.generates_key) == ("db1", "auto", True)
     assert config.security.key and config.security.key.file == Path("/var/lib/covey/node.key")
