@@ -25,6 +25,7 @@ from .model_input import find_preparer, read_options
 from .model_output import sends_computed_fields
 from .pydantic_types import StandIn, is_model, is_pydantics
 from .result_annotations import DeclaredModel
+from .secret_fields import wrap_secrets
 from .stand_ins import explain_failure
 
 MAX_ENCODED_BYTES = 16 * 1024 * 1024
@@ -167,7 +168,7 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
     """Return the function that converts a value of a registered type, a path, a numpy value or a subclass."""
     for cls in type(value).__mro__:
         if cls in registered_types.conversions:
-            return registered_types.conversions[cls].encode
+            return partial(_convert_registered, registered_types.conversions[cls].encode)
     if isinstance(value, PurePath):
         return os.fspath
     if type(value).__module__ in _TEXT_MODULES or type(value) is complex:
@@ -179,6 +180,11 @@ def _find_encoder(value: Any) -> Callable[[Any], object] | None:
     if packing.is_numpy_value(value):
         return partial(packing.pack, max_bytes=MAX_ENCODED_BYTES)
     return next((_PLAIN_COPIES[cls] for cls in type(value).__mro__ if cls in _PLAIN_COPIES), None)
+
+
+def _convert_registered(convert_to_plain: Callable[[Any], object], value: Any) -> object:
+    plain = convert_to_plain(value)
+    return wrap_secrets(plain) if "pydantic" in sys.modules else plain
 
 
 _FLAG_LETTERS = {re.ASCII: "a", re.IGNORECASE: "i", re.LOCALE: "L", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}

@@ -266,6 +266,15 @@ def read_computed_keys(cls: Any) -> set[str]:
     return {field.info.alias or name for name, field in computed.items()}
 
 
+def read_computed_types(cls: Any) -> dict[str, Any]:
+    """Return the types of the computed fields of one of pydantic's classes, by their names."""
+    computed = cls.__pydantic_decorators__.computed_fields if has_own_fields(cls) else {}
+    return {
+        name: get_type_hints(field.func, format=Format.FORWARDREF).get("return", field.info.return_type)
+        for name, field in computed.items()
+    }
+
+
 def read_fields(annotation: Any) -> list[RecordField]:
     """Return the fields of a record. Any other annotation has none. An undefined name is a `ForwardRef`."""
     declared = _declared_fields(class_of(annotation)) if is_record(annotation) else ()
@@ -279,7 +288,7 @@ def _declared_fields(cls: Any) -> Iterator[RecordField]:
             annotation = Annotated[field.annotation, *metadata] if metadata else field.annotation
             yield RecordField(name, field.serialization_alias or name, annotation, field.is_required())
         return
-    hints = _read_hints(cls)
+    hints = read_hints(cls)
     if issubclass(cls, msgspec.Struct):
         defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
         for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
@@ -303,12 +312,12 @@ def _declared_fields(cls: Any) -> Iterator[RecordField]:
             yield _read_field(field.name, hints.get(field.name, Any), field.default, is_required)
 
 
-def _read_hints(cls: Any) -> dict[str, Any]:
+def read_hints(cls: Any) -> dict[str, Any]:
     """Return the annotations of a class, with the arguments of its generic bases, as in `class Users(Page[User])`."""
     hints = get_type_hints(cls, include_extras=True, format=Format.FORWARDREF)
     for base in filter(is_record, get_original_bases(cls)) if issubclass(cls, Generic) else ():
         inherited = get_type_hints(class_of(base), include_extras=True, format=Format.FORWARDREF)
-        for name, hint in _read_hints(class_of(base)).items():
+        for name, hint in read_hints(class_of(base)).items():
             if hints.get(name) == inherited[name]:  # The class has not declared it anew.
                 hints[name] = _fill_in(hint, base)
     return hints

@@ -31,7 +31,9 @@ from .pydantic_types import (
     is_model,
     is_record,
     list_parts,
+    read_computed_types,
     read_fields,
+    read_hints,
     strip_metadata,
 )
 from .result_annotations import (
@@ -92,7 +94,8 @@ def _read_class(cls: type) -> tuple[bool, Callable[[Any], Iterable[Any]] | None]
     if is_record(cls):
         places = _place_fields(cls)
         names = [*places, "model_extra"] if _has_extras(cls) else list(places)
-        return any(place.has_secrets for place in places.values()), partial(_list_attributes, names) if names else None
+        declared = [*places.values(), *_place_computed_secrets(cls).values(), _place_extras(cls)]
+        return any(place.has_secrets for place in declared), partial(_list_attributes, names) if names else None
     if issubclass(cls, dict):
         return False, dict.values
     return False, iter if issubclass(cls, _LISTS) else None
@@ -109,6 +112,8 @@ def _is_closed_model(model: Any) -> bool:
     if any(map(has_serializer, parts)):  # It may be `SerializeAsAny`.
         return False
     if any(_has_extras(each) or each.model_config.get("polymorphic_serialization") for each in models):
+        return False
+    if any(map(_place_computed_secrets, models)):
         return False
     members = _list_alternatives(field.annotation for each in models for field in read_fields(each))
     return all(is_model(leaf) or _is_fieldless(leaf) for leaf in _list_leaves(members))
@@ -134,6 +139,27 @@ def _place_fields(record: Any) -> dict[str, _Place]:
     except Exception:  # msgspec sends a record without evaluating its annotations, so they can be any expression.
         return {}
     return {name: place for name, place in places.items() if not place.is_fieldless}
+
+
+@cache_by_annotation
+def _place_computed_secrets(record: Any) -> dict[str, _Place]:
+    """Return the place of each computed field that is declared secret, by its name."""
+    try:
+        places = {name: _Place([annotation]) for name, annotation in read_computed_types(record).items()}
+    except Exception:  # With `return_type`, the annotation can be any expression.
+        return {}
+    return {name: place for name, place in places.items() if place.has_secrets}
+
+
+@cache_by_annotation
+def _place_extras(record: Any) -> _Place:
+    """Return the place of the mapping that has a model's extra fields."""
+    if not _has_extras(record):
+        return _ANYWHERE
+    try:
+        return _Place([read_hints(record).get("__pydantic_extra__", Any)])
+    except Exception:  # pydantic does not evaluate the annotations of private attributes.
+        return _ANYWHERE
 
 
 def _list_alternatives(annotations: Iterable[Any]) -> list[Any]:
@@ -184,6 +210,10 @@ class _Place:
         cls = type(record)
         if not registered_types.conversions.keys().isdisjoint(cls.__mro__):
             return record
+        for name, place in _place_computed_secrets(cls).items():
+            computed = getattr(record, name)
+            if place.wrap(computed) is not computed:  # pydantic computes it again, so it cannot be replaced.
+                raise TypeError(f"the computed field {name} of {cls.__name__} is declared secret, but is plain data")
         places = _place_fields(cls)
         for generic in self._records:
             if get_args(generic) and class_of(generic) in cls.__mro__:
@@ -199,7 +229,7 @@ class _Place:
         for name, item in changes.items():  # The record may be frozen, or validate assignments.
             set_field(record, name, item)
         if _has_extras(cls) and record.model_extra:
-            record.model_extra.update(_ANYWHERE.wrap(record.model_extra))
+            record.model_extra.update(_place_extras(cls).wrap(record.model_extra))
         return record
 
     def _wrap_mapping(self, mapping: Mapping[Any, Any]) -> Mapping[Any, Any]:

@@ -12,12 +12,14 @@ from .pydantic_types import (
     StandIn,
     alias_target,
     class_of,
+    has_secrets,
     is_pydantics,
     is_record,
     is_sent_as_list,
     map_arguments,
     read_fields,
 )
+from .result_annotations import is_secret
 
 Mode = Literal["validation", "serialization"]
 
@@ -32,7 +34,10 @@ def describe_type(annotation: Any, mode: Mode) -> dict[str, Any]:
     is_described = isinstance(annotation, StandIn) or is_pydantics(annotation)
     if not is_described or class_of(original) in registered_types.conversions:
         return {"description": "anything"}
-    return describe_with_pydantic(original, mode)
+    described = describe_with_pydantic(original, mode)
+    if is_secret(original):  # `drop_secret_defaults` looks for this, which pydantic omits for a `Secret[T]`.
+        described["format"] = "password"
+    return described
 
 
 def describe_with_pydantic(annotation: Any, mode: Mode) -> dict[str, Any]:
@@ -104,6 +109,14 @@ def _make_generator(has_computed_fields: bool) -> Any:
 
         def json_schema(self, schema: Any) -> Any:
             return {"type": "string", "contentMediaType": "application/json"}
+
+        def model_schema(self, schema: Any) -> Any:
+            described = super().model_schema(schema)
+            properties = described.get("properties", {})
+            for field in read_fields(schema["cls"]):
+                if has_secrets(field.annotation):  # The schema of a `Secret[T]` is that of `T`.
+                    properties.get(field.key, {}).pop("default", None)
+            return described
 
         def computed_field_schema(self, schema: Any) -> Any:
             if not has_computed_fields:

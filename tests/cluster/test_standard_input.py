@@ -286,7 +286,8 @@ QUESTIONS = {
         '--like "$(cat cause)"',
         before="""
             covey call dcm version
-            covey tap --last 1m --source 'client*' --topic dcm.version -o json --count 1 | grep -Po 'cause": "\\K[^"]*' >cause
+            covey tap --last 1m --source 'client*' --topic dcm.version -o json --count 1 |
+                grep -Po 'cause": "\\K[^"]*' >cause
         """,
     ),
     "cluster apply": Question("pruned.yaml --prune", before=echo("responses: {}") + " >pruned.yaml"),

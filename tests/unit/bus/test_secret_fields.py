@@ -13,6 +13,7 @@ import msgspec
 import pydantic
 import pytest
 from covey.bus import codec
+from covey.bus.rpc.services.method_schemas import describe_result
 from covey.bus.values import models
 from covey.bus.values.result_types import find_limiter
 from covey.bus.values.secret_values import hide_marked
@@ -207,3 +208,48 @@ def test_a_result_with_a_dict_of_which_pydantic_does_not_warn_is_refused(make: A
     outer = make_model(list[type(record)], [record])
     assert_refused(partial(encode_result, type(record), record))
     assert_refused(partial(encode_result, type(outer), outer))
+
+
+def test_a_computed_field_that_is_declared_secret_must_be_one() -> None:
+    class Session(BaseModel):
+        is_wrapped: bool
+
+        @pydantic.computed_field
+        def token(self) -> SecretStr:
+            return SecretStr(TEXT) if self.is_wrapped else TEXT
+
+    class Reply(BaseModel):
+        session: Session
+
+    assert_marked(encode_result(Reply, Reply(session=Session(is_wrapped=True))))
+    with pytest.raises(TypeError, match="the computed field token of Session is declared secret"):
+        encode_result(Reply, Reply(session=Session(is_wrapped=False)))
+
+
+@ignore_mismatch
+def test_plain_text_among_secret_extras_is_marked() -> None:
+    class Tokens(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, SecretStr]
+
+    tokens = Tokens()
+    tokens.mail = TEXT
+    assert_marked(codec.encode_with_secrets(tokens))
+    assert_marked(encode_result(Tokens, tokens))
+
+
+def test_plain_text_in_the_form_of_a_registered_type_is_marked() -> None:
+    class Vault:
+        pass
+
+    covey.register_type(Vault, lambda _: make_plain_dataclass(SecretStr, TEXT))
+    assert_marked(codec.encode_with_secrets(Vault()))
+
+
+def test_a_description_omits_the_plain_default_of_a_generic_secret() -> None:
+    class Model(BaseModel):
+        user: str = "ann"
+        password: Secret[str] = TEXT
+
+    described = repr(describe_result(Model))
+    assert "'ann'" in described and TEXT not in described
+    assert describe_result(Secret[str])["format"] == "password"  # A parameter's default is then left out too.
