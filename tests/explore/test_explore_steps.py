@@ -38,7 +38,6 @@ WITHOUT_STEP = {
     "node restart": "It needs systemd; see `make long-test SUITE=ha`.",
     "failover fence": "It needs a fence device, and the explorer's services have commands; see long suite `ha`.",
     "group join": "It streams until it is stopped. The step `join_group` joins through the same client.",
-    "tap": "It reads traffic and writes recordings. Replaying one only publishes events, as `publish_events` does.",
 }
 """The commands that change something but have no step, with the reason."""
 

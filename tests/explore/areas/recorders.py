@@ -1,5 +1,8 @@
-"""The promises that routine traffic does not displace a user's failed call, and that a call can be repeated."""
+"""The promises that routine traffic does not displace a user's failed call, and that calls can be repeated."""
 
+import secrets
+import shlex
+import sys
 import time
 from contextlib import suppress
 
@@ -11,6 +14,16 @@ from explore.steps import step
 from explore.world import GRACE_SECONDS, Area
 
 SERVICE = "absent"
+
+DOUBLER = """
+import covey, signal, sys
+
+def double(*, number: int) -> int:
+    return number * int(sys.argv[2])
+
+with covey.connect_sync() as bus, bus.serve(sys.argv[1], {"double": double}):
+    signal.pause()
+"""
 
 
 class Recorders(Area):
@@ -42,6 +55,33 @@ class Recorders(Area):
                 is_excused = received == expected[:1] and not world.is_calm_since(started_at - GRACE_SECONDS)
                 if received != expected and not is_excused:
                     world.report("call-like", f"{target} has received {received} from {node}: {outcome.stdout}")
+
+    @step("messages", weight=0.2, site="daemons", commands=["tap"], node=NODES, target=NODES, factor=(2, 3))
+    async def replay_recording(self, node: str, target: str, factor: int) -> None:
+        """`covey tap play --calls` passes for a program that answers as recorded, and fails for one that does not."""
+        world = self.world
+        service = f"doubler-{secrets.token_hex(4)}"  # The flight recorder may have the calls of earlier steps.
+
+        async def double(*, number: int) -> int:
+            return number * 2
+
+        if not (world.site.is_running(node) and world.site.is_running(target)):
+            return
+        try:
+            async with covey.connect(world.site.nodes[target].state) as bus, bus.serve(service, {"double": double}):
+                await world.buses[node].call(service, "double", node=target, number=7, timeout=2)
+        except covey.CoveyError:
+            return
+        started_at = world.now()
+        if (await world.covey(f"tap snap {service}.pcapng --last 30s --node all", on=node)).code != 0:
+            return
+        program = shlex.join([sys.executable, "-P", "-c", DOUBLER, service, str(factor)])
+        outcome = await world.covey(f"tap play {service}.pcapng --calls -- {program}", on=node)
+        has_differed = outcome.code == 1 and f"{service}.double" in outcome.stdout
+        is_right = outcome.code == 0 if factor == 2 else has_differed
+        is_excused = outcome.code == covey.Refused.exit_code and not world.is_calm_since(started_at - GRACE_SECONDS)
+        if not (is_right or is_excused):
+            world.report("replay", f"with the factor {factor}, the exit code is {outcome.code}: {outcome.stderr}")
 
     async def wind_down(self) -> None:
         """Look on one node whose broker has run throughout."""
