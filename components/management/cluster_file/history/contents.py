@@ -15,7 +15,6 @@ from covey.components.dcm.node_transactions import Transaction
 from covey.components.interfaces.cluster_file import Change
 from covey.components.interfaces.registry import call_registry
 from covey.components.interfaces.resources import call_resources
-from covey.components.management.cluster_file.shipping.descriptions import DESCRIPTIONS_PREFIX
 from covey.components.management.declared.model.declaration import GUARD_KEY, PREFIX, SECTION
 from covey.components.management.declared.rollouts.stored import CHANGES_KEY, decode_changes
 from covey.components.management.declared.store.content_store import (
@@ -24,6 +23,7 @@ from covey.components.management.declared.store.content_store import (
     SIZES_PREFIX,
     read_content,
 )
+from covey.components.management.declared.store.descriptions import DESCRIPTIONS_PREFIX
 from covey.components.management.declared.store.packages import (
     PackageVersion,
     choose_kept_chunks,

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from covey.components.dcm.node.state import LocalNode
 from covey.components.management.cluster_file.controller_settings import digest_of
+from covey.components.management.declared.store.descriptions import PluginDescription
 from covey.components.sections.plan import ClusterFile
 from covey.config.loading.findings import Finding, Problem
 from covey.controllers.packages.manifest import Manifest
@@ -14,7 +15,6 @@ from covey.controllers.runtime.trial import SECTION as CONTROLLERS
 from covey.controllers.runtime.trial import Trial
 
 from .declared_plugins import DeclaredPlugin
-from .descriptions import PluginDescription
 from .hosts import list_host_obstacles
 from .trials import Host, TrialOrder, call_package_trials
 

@@ -17,6 +17,11 @@ from covey.components.management.cluster_file.controller_section import Controll
 from covey.components.management.cluster_file.controller_settings import digest_of
 from covey.components.management.declared.apply.package_contents import missing_wheels_error
 from covey.components.management.declared.store.content_store import TRANSFER_TIMEOUT_SECONDS
+from covey.components.management.declared.store.descriptions import (
+    DESCRIPTIONS_PREFIX,
+    PluginDescription,
+    read_descriptions,
+)
 from covey.components.resources.model.health_classes import HEALTH_CLASSES
 from covey.components.sections.plan import ClusterFile, Plan, PlannedClass, PlannedPlugin
 from covey.components.sections.section import locate_problems
@@ -29,7 +34,6 @@ from covey.errors import Denied, Failed, KeyNotFound, Refused
 
 from .declared_plugins import DeclaredPlugin, DeclaredPlugins, merge_problems
 from .describer import Outcome, Settings, try_plugin
-from .descriptions import DESCRIPTIONS_PREFIX, PluginDescription, read_descriptions
 from .hosts import find_obstacles, survey_hosts
 from .trials import Host
 
