@@ -29,10 +29,12 @@ CLASS = """\
 """
 
 CONTROLLER = """\
-import json, pathlib
+import json, pathlib, sys
 import covey, pydantic
 
 BACKEND = pathlib.Path({backend!r})
+if "controller:s3" in sys.argv:  # The plan imports it too.
+    {on_start}
 
 def class_of(resource):
     return "Mount" if resource.key["Name"] == "mount" else "Bucket"
@@ -75,10 +77,8 @@ class Lab:
         self.directory = directory
         self.backend = directory / "backend"
 
-    def declare(
-        self, version, size, attribute="Size", option="region", on_discover="pass", on_set="pass", scope="node"
-    ):
-        steps = {"on_discover": on_discover, "on_set": on_set}
+    def declare(self, version, size, attribute="Size", option="region", scope="node", **steps):
+        steps = {"on_start": "pass", "on_discover": "pass", "on_set": "pass"} | steps
         steps["mounts"] = "self.node.name" if scope == "node" else "'mounts'"
         code = CONTROLLER.format(
             backend=str(self.backend), version=version, attribute=attribute, option=option, **steps
@@ -163,6 +163,30 @@ def test_a_version_can_change_the_scope_of_a_class(lab):
     assert lab.resources == [(2, "2"), (1, "1"), *[(2, "2")] * 3]
     assert lab.apply(lab.declare("3", 3, scope="cluster")).code == 0
     assert lab.resources == [(3, "3"), (3, "3"), *[(2, "2")] * 3]
+    lab.wait_for_no_drift()
+
+
+@pytest.mark.logs_traceback("no backend")
+@pytest.mark.parametrize(
+    ("old", "new", "failing_step", "mounts"),
+    [
+        ("cluster", "node", "on_discover", [(1, "1"), *[(2, "2")] * 3]),
+        ("node", "cluster", "on_start", [(2, "2"), *[(1, "1")] * 3]),  # Only the actor would discover.
+    ],
+)
+def test_the_previous_code_does_not_take_a_change_of_scope_back(lab, tmp_path, old, new, failing_step, mounts):
+    """During the halt, all nodes have the previous code, also the actor and the one that plans the retry."""
+    assert lab.apply(lab.declare("1", 1, scope=old)).code == 0
+    outage = tmp_path / "outage"
+    outage.touch()
+    fail = f"if pathlib.Path({str(outage)!r}).exists(): raise OSError('no backend')"
+    second = lab.declare("2", 2, scope=new, **{failing_step: fail})
+    assert lab.apply(second).code != 0
+    assert lab.versions == ["1"] * 3
+
+    outage.unlink()
+    assert lab.apply(second).code == 0
+    assert lab.resources == [(2, "2"), *mounts]
     lab.wait_for_no_drift()
 
 

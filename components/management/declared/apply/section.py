@@ -12,7 +12,7 @@ from covey.bus.rpc.typed.interface import OneWay
 from covey.components.interfaces.cluster_file import Change
 from covey.components.management.declared.model.declaration import PREFIX, SECTION
 from covey.components.management.declared.rollouts.driver import RolloutDriver
-from covey.components.management.declared.store.actors import fetch_actors, with_present_scopes
+from covey.components.management.declared.store.actors import fetch_actors, keep_shipped_scopes, with_present_scopes
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.resources.actors.directory import ActorDirectory
 from covey.components.resources.rpc.class_variants import ClassVariants
@@ -59,7 +59,8 @@ class DeclarationSection(SectionPlanner):
             # Give the declarations of a class that has `scope: node` again back to the nodes. Only an apply does so,
             # since one node with an outdated controller would otherwise be enough to cause it.
             stored = await fetch_actors(self._bus)
-            if (actors := with_present_scopes(stored, self._variants.table)) != stored:
+            actors = await keep_shipped_scopes(self._bus, stored, with_present_scopes(stored, self._variants.table))
+            if actors != stored:
                 await self._rollouts.reassign(actors)
         is_retried = bool(names) and await self._rollouts.retry("halted", "stuck", names=names)
         await self.start_over()

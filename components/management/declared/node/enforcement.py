@@ -16,7 +16,7 @@ from covey.components.management.declared.model.actors import actor_name, actor_
 from covey.components.management.declared.model.declaration import source_name
 from covey.components.management.declared.model.removals import Removal
 from covey.components.management.declared.rollouts.driver import CATCH_UP_SECONDS
-from covey.components.management.declared.store.actors import fetch_actors, store_actors
+from covey.components.management.declared.store.actors import fetch_actors, keep_shipped_scopes, store_actors
 from covey.components.management.declared.store.content_store import ContentStore
 from covey.components.management.declared.store.removals import drop_removals
 from covey.components.resources.actors.directory import ActorDirectory
@@ -68,14 +68,16 @@ class Enforcement:
         stores its controller in the registry, from which every node learns that the actor is responsible.
         """
         bus = self._host.context.bus
+        before = await fetch_actors(bus)
+        after = await keep_shipped_scopes(bus, before, before | dict.fromkeys(term.classes, term.controller))
+        classes = term.classes.intersection(after)
 
         def is_of_real_node(removal: Removal, node: int) -> bool:
             """Such a removal meant one node's resource, which is now the one that the whole cluster uses."""
-            return removal.cls in term.classes and node > 0  # An actor's number is negative.
+            return removal.cls in classes and node > 0  # An actor's number is negative.
 
         await drop_removals(bus, is_of_real_node)
-        before = await fetch_actors(bus)
-        await store_actors(bus, before, before | dict.fromkeys(term.classes, term.controller))
+        await store_actors(bus, before, after)
 
     async def serve_term(self, term: Term) -> None:
         """Enforce the declarations of a controller's actor, until cancelled."""

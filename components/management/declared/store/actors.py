@@ -15,6 +15,8 @@ from covey.components.sections.plan import PlannedClass
 from covey.components.sections.service import read_stored
 from covey.controllers.schema.classes import from_wire
 
+from .descriptions import fetch_shipped_classes
+
 
 async def fetch_actors(bus: Client) -> dict[str, str]:
     """Return the stored controller of each cluster-scoped class."""
@@ -42,6 +44,23 @@ def with_present_scopes(
         else:
             actors.pop(cls, None)
     return actors
+
+
+async def keep_shipped_scopes(bus: Client, stored: Actors, reported: Actors) -> dict[str, str]:
+    """Return the `reported` actors, except for the classes that are `stored` as their shipped plugins describe them.
+
+    An apply stores the scopes of a version before any node has it. Nodes report the previous scopes until their turns,
+    after a failed turn, and when they return from an absence. Raises CoveyError.
+    """
+    if reported == stored:
+        return dict(stored)
+    kept = set()
+    for description in await fetch_shipped_classes(bus):
+        actor = description.controller if description.cluster_scoped else None
+        if stored.get(description.name) == actor:
+            kept.add(description.name)
+    actors = {cls: controller for cls, controller in reported.items() if cls not in kept}
+    return actors | {cls: controller for cls, controller in stored.items() if cls in kept}
 
 
 def with_actors(entries: Iterable[RegistryEntry], actors: Actors) -> dict[str, Any]:

@@ -4,8 +4,13 @@ from typing import Any
 
 import msgspec
 from covey.bus.rpc.client import Client
-from covey.components.dcm.node.cluster_queries import read_value
+from covey.components.management.declared.model.declaration import PREFIX, Declaration
+from covey.components.management.declared.model.packages import list_controllers
 from covey.components.records.registry_keys import CONTENT_PREFIX
+from covey.components.sections.service import read_stored
+from covey.controllers.schema.classes import ClassDescription, from_wire
+
+from .packages import list_packages
 
 DESCRIPTIONS_PREFIX = CONTENT_PREFIX + "descriptions/"
 """For the reference of a manifest, the `PluginDescription` of each of its plugins that has been declared, by name."""
@@ -36,5 +41,18 @@ class PluginDescription(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_descriptions(bus: Client, reference: str) -> dict[str, PluginDescription]:
     """Return the stored descriptions of a package's plugins, by name."""
-    value, _ = await read_value(bus, DESCRIPTIONS_PREFIX + reference)
-    return msgspec.convert(value or {}, dict[str, PluginDescription])
+    stored = await read_stored(bus, DESCRIPTIONS_PREFIX + reference)
+    # The key is the whole prefix, which leaves "".
+    return msgspec.convert(stored.values.get("", {}), dict[str, PluginDescription])
+
+
+async def fetch_shipped_classes(bus: Client) -> list[ClassDescription]:
+    """Return the classes of the declared versions of all plugins, as far as a trial has shown them."""
+    entries = (await read_stored(bus, PREFIX)).values
+    classes: list[ClassDescription] = []
+    for place in list_packages(entries):
+        names = list_controllers(msgspec.convert(entries[place.name], Declaration))
+        for name, description in (await read_descriptions(bus, place.value)).items():
+            if name in names and description.settings_digest:  # Without a digest, the classes may be assumed.
+                classes += map(from_wire, description.classes)
+    return classes
