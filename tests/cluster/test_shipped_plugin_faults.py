@@ -75,7 +75,8 @@ def test_a_component_that_raises_is_undone(cluster, tmp_path):
     assert node.call("dcm", "components")["crashed"] == {}
 
     ship_or_fail(node, tmp_path, {"beta": make_component(tmp_path, "beta", "2")})
-    result = ship(node, tmp_path, {"beta": make_component(tmp_path, "beta", "3", broken)})
+    slow_to_exit = f"import atexit\natexit.register(time.sleep, 3)\n{broken}"
+    result = ship(node, tmp_path, {"beta": make_component(tmp_path, "beta", "3", slow_to_exit)})
     assert "in main" in result.out + result.err
     assert node.call("beta", "get") == "2"
 

@@ -183,6 +183,11 @@ class ComponentHost:
         should_start = hosted is not None and hosted.enabled and not is_running
         return should_start or self.machine.is_busy(plugin)
 
+    def exit_reason(self, name: str) -> str:
+        """Return the exception with which a component's process is about to exit, or ""."""
+        reason, _ = self._raised.get(name, ("", ""))
+        return reason
+
     def running(self) -> list[str]:
         """Return the components that have a process, in start order."""
         active = [hosted for hosted in self.machine.plugins.values() if hosted.active]

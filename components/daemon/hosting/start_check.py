@@ -91,7 +91,12 @@ class StartCheck:
                 raise _NotStarted(reason)
             if not hosted.enabled or hosted.inspection.declaration is None:
                 return
-            if hosted.running_since is not None and now() - hosted.running_since > STEADY_SECONDS:
+            if hosted.running_since is None:
+                continue
+            # A component counts as running until its process has ended, which may take seconds.
+            if exit_reason := self._host.exit_reason(hosted.declared.name):
+                raise _NotStarted(exit_reason)
+            if now() - hosted.running_since > STEADY_SECONDS:
                 return
         raise _NotStarted(f"it was not running within {START_WAIT_SECONDS:g} s: {reason or 'it is still loading'}")
 
