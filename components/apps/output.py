@@ -23,7 +23,7 @@ MAX_WINDOW_BYTES = 256 * 1024
 RECORD_OVERHEAD_BYTES = 128
 
 TAIL_LINES = 4
-MAX_TAIL_LINE_LENGTH = 180
+MAX_TAIL_LINE_LENGTH = 220
 """A rollout keeps about 1,000 characters of an error, and the last line matters most."""
 
 

@@ -63,7 +63,8 @@ def find_account(spec: AppSpec, node: NodeTraits) -> Account:
     try:
         user = pwd.getpwnam(spec.user)
     except KeyError, ValueError:
-        raise Failed(f"this host has no user {spec.user!r}", "create it, for example with `useradd --system`") from None
+        hint = "create it, for example with `useradd --system`; its grant applies within 10 s"
+        raise Failed(f"this host has no user {spec.user!r}", hint) from None
     return Account(user.pw_name, user.pw_uid, user.pw_gid, user.pw_dir, os.getgrouplist(user.pw_name, user.pw_gid))
 
 
