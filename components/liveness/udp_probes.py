@@ -125,6 +125,9 @@ class ProbeTransport:
         local_endpoints = {
             endpoints[self._number] for endpoints in self._endpoints.values() if self._number in endpoints
         }
+        if set(known) <= {self._number}:
+            # A lone node has nobody to probe. Standalone nodes on one host would all compete for the same endpoint.
+            local_endpoints.clear()
         for endpoint in self._sockets.keys() - local_endpoints:
             self._close_socket(endpoint)
         for endpoint in local_endpoints - self._sockets.keys():

@@ -18,7 +18,7 @@ def test_a_standalone_node_forms_a_cluster_at_once_and_admits_nobody(nodes: Call
     )
     node.start()
     formed(node, "n1", "n1")
-    assert not [each for pid in node.processes() for each in psutil.Process(pid).net_connections("tcp")]
+    assert not [each for pid in node.processes() for each in psutil.Process(pid).net_connections("inet")]
     assert node.covey("tap", "--last", "5m", "--brief").out.count("dcm@127.0.0.1") == 0
     assert not [finding for finding in node.call("dcm", "doctor") if finding["severity"] == "error"]
     for words in (("define", other.address), ("prepare",)):

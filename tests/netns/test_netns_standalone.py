@@ -45,7 +45,7 @@ def test_a_standalone_node_keeps_its_data_when_it_moves_grows_and_is_reverted() 
         cluster_id = formed(first, "n1", "n1")["id"]
         first.call("registry", "put", key="/app/kept", value=42)
         sockets = ip("netns", "exec", namespace, "ss", "--no-header", "--all", "--numeric", "--tcp", "--udp")
-        assert {line.split()[4] for line in sockets.splitlines()} <= {"127.0.0.1:7400"}
+        assert not sockets.strip()
 
         ip("-n", namespace, "addr", "flush", "dev", "eth0")
         restart(first)

@@ -82,6 +82,19 @@ async def test_only_datagrams_under_the_probers_key_are_accepted() -> None:
         assert second.probes._peer_keys == {}
 
 
+async def test_a_node_binds_its_port_only_while_it_has_a_peer() -> None:
+    async with two_probers() as (first, second, port):
+        first.probes.configure({NET: {1: "127.1.0.1"}}, {1: port}, {1: None})
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
+            other.bind(("127.1.0.1", port))
+        first.probes.configure({NET: {1: "127.1.0.1", 2: "127.1.0.2"}}, {1: port, 2: port}, [1, 2])
+        second.probes.send_key(1)
+        first.probes.store_peer_key(2, second.keys[1])
+        ping = Heartbeat("b2", (1, 1), 1, network=NET)
+        second.probes.send(1, ping)
+        assert await first.received.get() == (2, ping)
+
+
 async def test_a_closed_port_is_reported() -> None:
     async with two_probers() as (first, second, _):
         second.probes.close()
