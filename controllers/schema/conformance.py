@@ -18,6 +18,11 @@ from .key_notation import UNIT_CLASS, UNIT_NAME_PATTERN, to_key_text
 from .sensitive_values import redact_value
 from .values import format_value, from_text, normalize
 
+_RESULT_ADVICE = (
+    'to return {"Count": 3}, declare `result: {Count: {type: uint32, summary: TEXT}}` in the action\'s description'
+)
+"""This is part of the message, because an action's warnings have no hints."""
+
 
 @dataclass(frozen=True)
 class Violation:
@@ -225,14 +230,15 @@ def check_result(description: ClassDescription, action: Action, result: Any) -> 
     if result is None:
         result = {}
     if not isinstance(result, Mapping):
-        return {}, [_bad_value(description.name, "", f"{action_name}: returned {format_value(result)}, not a mapping")]
+        text = f"{action_name}: returned {format_value(result)}, not a mapping; {_RESULT_ADVICE}"
+        return {}, [_bad_value(description.name, "", text)]
     valid: dict[str, Any] = {}
     violations = []
     declared = {field.name: field for field in action.result}
     for name, value in result.items():
         if name not in declared:
             hint = _format_choices(str(name), declared, "declared")
-            text = f"{action_name}: returned {name!r}, which its description does not declare"
+            text = f"{action_name}: returned {name!r}, which its description does not declare; {_RESULT_ADVICE}"
             violations.append(Violation("plugin.undeclared_attribute", text, hint, description.name, str(name)))
         elif value is None and description.format < 2:
             valid[name] = None

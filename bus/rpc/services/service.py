@@ -371,6 +371,8 @@ class Verb:
             hint = self.usage()
             if str(error).endswith("unknown field `headers`"):
                 hint += "; to send headers, use `with covey.headers(...)` or --header"
+            elif str(error).startswith("Expected `str"):
+                hint += "; to pass a value such as 5 as text in `covey call`, quote it: NAME='\"5\"'"
             return BadArguments(f"invalid arguments for '{self.name}': {error}", hint)
         except CoveyError as error:  # from a model's validator
             return error

@@ -123,7 +123,8 @@ class Service(Controller, Previewable):
     def discover(self) -> Iterator[Found]:
         """Yield the selected units and those that were selected before. Raises Unsupported without systemd."""
         if not shutdown_order.RUNTIME_UNIT_DIRECTORY.is_dir():
-            raise Unsupported("systemd is not running on this host", "set `enabled: false` to hide this notice")
+            hint = "to hide this notice, add `controllers: {service: {enabled: false}}` to the node file"
+            raise Unsupported("systemd is not running on this host", hint)
         with suppress(Retry):  # A discovery follows when the declarations arrive. Failover's instance has none.
             declared = {resource.key["Name"]: resource.attributes for resource in self.node.declared("Service")}
             self._declared = {name: declared[name] for name in declared if UNIT_NAME_PATTERN.fullmatch(name)}

@@ -175,6 +175,7 @@ async def test_only_the_invalid_requests_of_a_batch_are_rejected(server: Server)
     assert kinds == [Kind.REPLY, Kind.ERROR, Kind.ERROR, Kind.ERROR, Kind.REPLY]
     refused = [error for _, kind, error in server.responses if kind is Kind.ERROR]
     assert all(isinstance(error, errors.BadArguments) and "put(key, value=…)" in error.hint for error in refused)
+    assert ["as text" in error.hint for error in refused] == [False, True, False]
     assert server.store.seen == [("a", 0), ("e", 5)]
 
 

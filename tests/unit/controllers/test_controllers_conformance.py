@@ -333,6 +333,8 @@ def test_action_result_is_validated() -> None:
     ]
     valid, violations = check_result(GPU, RESET, {"Took": timedelta(seconds=2), "Tok": 1})
     assert valid == {"Took": 2.0}
-    assert violations[0].message == "Gpu.Reset: returned 'Tok', which its description does not declare"
-    assert check_result(GPU, RESET, 3)[1][0].message == "Gpu.Reset: returned 3, not a mapping"
+    undeclared, no_mapping = violations[0].message, check_result(GPU, RESET, 3)[1][0].message
+    assert undeclared.startswith("Gpu.Reset: returned 'Tok', which its description does not declare; ")
+    assert no_mapping.startswith("Gpu.Reset: returned 3, not a mapping; ")
+    assert "`result: {" in undeclared and "`result: {" in no_mapping
     assert check_result(GPU, RESET, {"Took": "soon"})[1][0].code == "plugin.bad_value"
