@@ -164,7 +164,7 @@ FINDINGS: dict[str, str] = {
     "later node of that name gets those settings. Remove it from them if none is to come.",
     "doctor.second_cluster": "Nodes with the same `cluster.name` and secret are in different clusters, which accept "
     "writes independently. Save what you need from one with `covey registry export`, and empty its nodes' state "
-    "directories so that they enrol in the other.",
+    "directories, except for `plugin-data`, so that they enrol in the other.",
     "doctor.no_cluster": "A running node belongs to no cluster. Define a cluster on it, or add it to one.",
     "doctor.offline": "The daemon is running but the node is offline. Run `covey node online` to join.",
     "doctor.pending": "A node is joining or leaving. If this persists, its boot log shows what it is waiting for.",

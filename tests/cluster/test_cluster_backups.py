@@ -55,6 +55,8 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(nodes: Call
 
     for node in cluster:
         wipe(node)
+        (node.state / "plugin-data/inbox").mkdir(parents=True)  # The manual's recovery leaves this in place.
+        (node.state / "plugin-data/inbox/letter").write_text("kept")
     restored = first.covey("registry", "restore", directory, "--node", str(first.file), "--yes")
     assert restored.code == 0, restored.err
     for node in cluster:
@@ -62,6 +64,7 @@ def test_a_cluster_is_recovered_after_every_state_directory_was_lost(nodes: Call
     assert formed(first, "n1 n2", "n1 n2")["id"] == original
     cluster.wait_ready()
     assert second.call("registry", "get", key="/app/kept")["value"] == 42
+    assert [(node.state / "plugin-data/inbox/letter").read_text() for node in cluster] == ["kept", "kept"]
     cron_job = second.covey("lock", "cron", "--no-wait", "--conflict-exit-code", "0", "true")
     assert cron_job.code == 5 and "held after a restore" in cron_job.err
     resumed = first.covey("cluster", "resume", "--yes")

@@ -204,7 +204,7 @@ def check_empty(directory: StoppedNode) -> None:
         raise AlreadyDefined(
             f"{directory.layout.state_dir} already contains a cluster: {names}",
             "nothing was changed; if that cluster formed after the loss, or its data is no longer wanted, move this "
-            "directory's contents away and try again",
+            "directory's contents away, except for plugin-data, and try again",
         )
 
 

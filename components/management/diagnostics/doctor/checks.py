@@ -94,7 +94,10 @@ def _check_single_cluster(survey: Survey) -> Iterator[Finding]:
     for health in survey.health:
         if health.other_clusters:
             message = f"{health.name} hears from a second cluster with this name: {', '.join(health.other_clusters)}"
-            hint = "keep one; on each node of the other, stop covey, move the state directory aside and start it again"
+            hint = (
+                "keep one; on each node of the other, stop covey, move the state directory's contents away, "
+                "except for plugin-data, and start it again"
+            )
             yield Finding("doctor.second_cluster", "error", health.number or None, message, hint)
 
 
@@ -111,7 +114,8 @@ def _check_node_states(survey: Survey) -> Iterator[Finding]:
         if health.problem:
             hint = (
                 "restore the file, then run `covey node online`; or define the node again after "
-                "`covey node forget CLUSTER` (if `covey cluster ls` shows none, start with an empty state directory)"
+                "`covey node forget CLUSTER` (if `covey cluster ls` shows none, empty the state directory, "
+                "except for plugin-data)"
             )
             yield Finding("doctor.damaged_file", "error", health.number, health.problem, hint)
         elif health.state == "failed":
