@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 from covey.config.state_location import SYSTEM_STATE_DIR, USER_STATE_DIR
+from covey.errors import UsageError
 
 if TYPE_CHECKING:
     Converter = click.ParamType[Any]
@@ -38,6 +39,14 @@ class Settings:
         from covey.bus.rpc.local_endpoint import resolve_state
 
         return resolve_state(self.state)
+
+    def refuse_other_state(self, node_file: str | Path, state_dir: Path) -> None:
+        """Raise UsageError if `--state` is not `state_dir`, which a command has taken from a node file."""
+        if self.state is not None and self.state_directory.resolve() != state_dir.resolve():
+            raise UsageError(
+                f"--state {self.state} differs from the state directory of {node_file}: {state_dir}",
+                "omit --state, or set `node.state_dir` in that file",
+            )
 
     def timeout_or(self, default: float = 10.0) -> float:
         """Return the timeout in seconds, or `default` if none was given."""

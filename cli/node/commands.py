@@ -135,6 +135,9 @@ def start(file: str) -> int:
     If FILE is invalid, reports all errors and exits with code 10. A defined node joins its cluster automatically unless
     an operator took it offline. SIGTERM or Ctrl-C shuts it down gracefully. To run it as a service, see `covey node
     install`. As process 1 of a container, it needs no separate init.
+
+    The state directory is `node.state_dir` in FILE, or its default. COVEY_STATE does not change it, and a --state that
+    names another directory is refused.
     """
     from covey.components.daemon.process.init import fork_from_init
 
@@ -171,6 +174,7 @@ def install(file: Path, unit: Path | None) -> int:
 
     with as_daemon(str(file), unit):
         node = load_or_fail(str(file)).node
+    settings().refuse_other_state(file, node.state_dir)
     result = write(file, node.name, node.state_dir, unit)
     if unit is None:
         print_note(f"next: systemctl daemon-reload && systemctl enable --now {Path(result['unit']).name}")

@@ -1,13 +1,17 @@
 """`covey node start`: runs the daemon, and reports the problems of its start in the format of its log."""
 
 import logging
+import os
+from pathlib import Path
 
+from covey.bus.rpc.local_endpoint import resolve_state
 from covey.cli.config.commands import load_with_warnings
 from covey.cli.core.options import settings
 from covey.cli.core.output import print_note
 from covey.components.daemon.process import console, supervisor
 from covey.config.loading.findings import render_findings
 from covey.config.log import asks_for_json_log
+from covey.config.state_location import SYSTEM_STATE_DIR, default_state_dir
 from covey.errors import CoveyError, InternalError, KeyMode
 from covey.plugins import log_handlers
 
@@ -43,4 +47,24 @@ def _load_and_run(file: str) -> int:
             log.warning("%s", render_findings([warning]))
     elif warnings and config.log.level != "error":
         print_note(render_findings(warnings), logging.WARNING)
+    settings().refuse_other_state(file, config.node.state_dir)
+    _warn_of_unused_variable(config.node.state_dir)
     return supervisor.run(config)
+
+
+def _warn_of_unused_variable(state_dir: Path) -> None:
+    """Warn if the node uses a default directory although COVEY_STATE names another.
+
+    Only the node file places a node's data, so that a stray variable cannot start an installed node without it. If
+    the file names a directory of its own, the variable is probably meant for another node, such as a lab's.
+    """
+    variable = os.environ.get("COVEY_STATE")
+    if not variable or resolve_state(variable).resolve() == state_dir.resolve():
+        return
+    if state_dir not in (Path(SYSTEM_STATE_DIR), resolve_state(default_state_dir())):
+        return
+    message = f"the node uses {state_dir}, not COVEY_STATE; to change that, set `node.state_dir` in the node file"
+    if console.is_json():
+        log.warning("%s", message)
+    else:
+        print_note(f"warning: {message}", logging.WARNING)

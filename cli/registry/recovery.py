@@ -240,9 +240,9 @@ def restore(file: str, node_file: str, number: int | None, check: bool, force: b
     offline or waits for a quorum. Without a `cluster.secret`, any answer counts. That server's replica may be newer
     than the backup: see `covey registry force`. A server that does not answer may still be running.
 
-    Requires a stopped daemon, an empty state directory, and a configuration file and key (see `covey node init`). With
-    a `cluster` section, a missing key is generated. This node replaces the node with the same number; other nodes
-    remain defined. Afterwards, run `covey node start`.
+    Requires a stopped daemon, a state directory without a cluster, and a configuration file and key (see `covey node
+    init`). With a `cluster` section, a missing key is generated. This node replaces the node with the same number;
+    other nodes remain defined. Afterwards, run `covey node start`.
 
     The cluster is then held, because the backup may be outdated: see `covey cluster resume`.
 
@@ -351,12 +351,7 @@ def _load_node_file(node_file: str) -> Any:
     if node_file == "-":
         raise UsageError("--node needs a file, not standard input")
     config = load_or_fail(node_file)
-    state_option = settings().state
-    if state_option is not None and settings().state_directory.absolute() != Path(config.node.state_dir).absolute():
-        raise UsageError(
-            f"--state {state_option} differs from the state directory in {node_file}: {config.node.state_dir}",
-            "omit --state",
-        )
+    settings().refuse_other_state(node_file, config.node.state_dir)
     return config
 
 

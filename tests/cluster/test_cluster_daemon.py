@@ -36,7 +36,7 @@ def test_a_second_daemon_on_the_same_directory_is_refused_with_the_first_ones_pi
     assert node.covey("node", "ls").code == 0
     text = node.covey("node", "start", str(node.file))
     assert text.code == 5
-    assert str(node.pid) in text.err
+    assert str(node.pid) in text.err and "node.state_dir" in text.err
 
 
 @pytest.mark.parametrize("isolation", ["process", "inline"])

@@ -50,7 +50,10 @@ def lock_state_directory(directory: Path) -> Iterator[None]:
             message = f"cannot {action} the state directory {directory}: {error.strerror or error}"
             raise CoveyError(message, _suggest_remedy(directory, error)) from None
         if lock.holder is not None:  # The id of another process that has the lock.
-            hint = f"{lock.stop_hint}, or stop its container"
+            hint = (
+                "for a second node, set another `node.state_dir` in its file; "
+                f"to replace the running one, {lock.stop_hint}, or stop its container"
+            )
             raise AlreadyRunning(f"process {lock.holder} is already running on {directory}", hint)
         yield
 

@@ -136,6 +136,37 @@ def test_start_rejects_an_invalid_file(covey, tmp_path) -> None:
     assert "n1.yaml:1:8: error[config.unknown_key]" in result.stderr
 
 
+@pytest.fixture
+def started(monkeypatch, tmp_path) -> list:
+    """The state directories of the nodes that `node start` would have run. The default one is `default`."""
+    directories = []
+    monkeypatch.chdir(tmp_path)
+    for module in ("config.cluster", "cli.node.start"):
+        monkeypatch.setattr(f"covey.{module}.default_state_dir", lambda: str(tmp_path / "default"))
+    monkeypatch.setattr(
+        "covey.components.daemon.process.supervisor.run", lambda config: directories.append(config.node.state_dir) or 0
+    )
+    standalone = "cluster: {name: trial, servers: [localhost]}\n"
+    (tmp_path / "default.yaml").write_text(standalone)
+    (tmp_path / "own.yaml").write_text(standalone + "node: {state_dir: own}\n")
+    return directories
+
+
+def test_start_refuses_a_state_option_that_differs_from_the_file(covey, started, tmp_path) -> None:
+    for file in ("default.yaml", "own.yaml"):
+        result = covey("node", "start", file, "--state", "other")
+        assert result.exit_code == 2 and "node.state_dir" in result.stderr
+    assert covey("node", "install", "own.yaml", "--unit", "unit", "--state", "other").exit_code == 2
+    assert covey("node", "start", "own.yaml", "--state", "own").exit_code == 0
+    assert started == [tmp_path / "own"]
+
+
+def test_start_warns_that_the_variable_does_not_replace_the_default_directory(covey, started, tmp_path) -> None:
+    assert "node.state_dir" in covey("node", "start", "default.yaml", env={"COVEY_STATE": "other"}).stderr
+    assert "COVEY_STATE" not in covey("node", "start", "own.yaml", env={"COVEY_STATE": "other"}).stderr
+    assert started == [tmp_path / "default", tmp_path / "own"]
+
+
 # --- Moving and modifying nodes ---
 
 STEPS = [

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import click
 import pytest
 from covey.bus.transport.keys import key_file_problem, load_keys, make_keys
 from covey.cli.node import start
@@ -84,7 +85,8 @@ def test_a_configured_key_is_repaired_only_after_fs_group(tmp_path: Path, caplog
     monkeypatch.setattr(start.supervisor, "run", repair_modes)
     monkeypatch.setattr(start, "log_handlers", Mock())
     monkeypatch.setattr(start, "print_note", Mock())
-    start.run_daemon(str(file))
+    with click.Context(click.Command("start")):
+        start.run_daemon(str(file))
     assert "key_mode" not in str(start.print_note.mock_calls)
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert "had mode 0660" in caplog.text
