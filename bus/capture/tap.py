@@ -10,6 +10,7 @@ import itertools
 import time
 import zlib
 from collections import deque
+from fnmatch import fnmatchcase
 
 import msgspec
 from covey.bus import codec
@@ -83,7 +84,7 @@ class TapOptions(msgspec.Struct, frozen=True, kw_only=True):
     `pairs` selects only calls and their responses. `sample` N keeps one trace in N. `buffer` is a size in bytes
     (0: the default), and `lease` the seconds for which the tap is kept without a fetch (0: the default).
     `trace` selects a trace by its cause, and with `payload` also by its OpenTelemetry id.
-    `payload_topics` limits `payload` to the messages with these topics.
+    `payload_topics` limits `payload` to the messages with these topics. One with a `*` is a shell pattern.
     """
 
     filter: str = ""
@@ -213,6 +214,7 @@ class Tap:
         self.owner = owner
         self.payload = options.payload
         self._payload_topics = options.payload_topics
+        self._payload_patterns = [topic for topic in options.payload_topics if "*" in topic]
         self._keeps_all_payloads = options.payload and not options.payload_topics
         self.is_admin = False
         """Whether the reader may see the messages of errors, which are part of their bodies."""
@@ -268,7 +270,10 @@ class Tap:
         self._readable.set()
 
     def _shows_payload(self, record: Record) -> bool:
-        return self._keeps_all_payloads or (self.payload and record.topic in self._payload_topics)
+        return self._keeps_all_payloads or (self.payload and self._is_payload_topic(record.topic))
+
+    def _is_payload_topic(self, topic: str) -> bool:
+        return topic in self._payload_topics or any(fnmatchcase(topic, pattern) for pattern in self._payload_patterns)
 
     def _without_unused_payload(self, record: Record) -> Record:
         return record if self._shows_payload(record) or _is_short_error(record) else _without_payload(record)

@@ -279,7 +279,8 @@ class BrokerService:
         `filter` is a tap expression. `payload` includes bodies and headers, and needs the admin role. `last` replays
         that many seconds from the flight recorder instead. `buffer` sets the buffer size in bytes, and `lease` allows
         up to 300 s between fetches. `trace` selects a trace by its cause, and with `payload` also by its OpenTelemetry
-        id. `payload_topics` limits `payload` to these topics. Every tap is recorded in the audit log.
+        id. `payload_topics` limits `payload` to these topics, in which `*` is a wildcard. Every tap is recorded in the
+        audit log.
         """
         if payload:
             _require_admin(request)

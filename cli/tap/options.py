@@ -189,26 +189,29 @@ def _combine_filters(filter: str | None, kinds: Sequence[str], patterns: Mapping
     """Combine FILTER and the shortcut options into one expression, and print hints; raises BadExpression."""
     from .filtering.filters import compile_filter, filter_hints, is_pattern, pattern_hints, to_expression
 
-    if filter is not None and is_pattern(filter):  # Checking it alone keeps error positions right.
-        patterns = {**patterns, "topic": (filter, *patterns["topic"])}
-        filter = None
+    tests = {name: _compare(f"{name} =~", values) for name, values in patterns.items()}
+    is_topic = filter is not None and is_pattern(filter)  # Checking it alone keeps error positions right.
     advice = [hint for values in patterns.values() for pattern in values for hint in pattern_hints(pattern)]
     for hint in [*advice, *filter_hints(filter or "")]:
         print_note(f"hint: {hint}")
-    parts = _any_of("kind ==", kinds)
-    parts += [part for name, values in patterns.items() for part in _any_of(f"{name} =~", values)]
-    if filter is not None:
+    if filter and is_topic:
+        tests["topic"].insert(0, to_expression(filter))
+    parts = [_any_of(each) for each in (_compare("kind ==", kinds), *tests.values()) if each]
+    if filter is not None and not is_topic:
         parts.append(f"({to_expression(filter)})" if parts else to_expression(filter))
     joined = " && ".join(parts)
     return compile_filter(joined).text if joined else ""
 
 
-def _any_of(comparison: str, values: Sequence[str]) -> list[str]:
-    """Return the test for the values of one option, if there are any."""
+def _compare(comparison: str, values: Sequence[str]) -> list[str]:
+    """Return a test for each value of an option."""
     from covey.config.expressions.expression import quote
 
-    tests = [f"{comparison} {quote(value)}" for value in dict.fromkeys(values)]
-    return tests if len(tests) < 2 else [f"({' || '.join(tests)})"]
+    return [f"{comparison} {quote(value)}" for value in dict.fromkeys(values)]
+
+
+def _any_of(tests: Sequence[str]) -> str:
+    return tests[0] if len(tests) == 1 else f"({' || '.join(tests)})"
 
 
 def _explain_filter(options: TapOptions) -> int:

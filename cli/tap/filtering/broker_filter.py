@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from covey.bus.capture.tap import FIELDS
 from covey.cli.tap.model.controller_restarts import DRAIN_TOPICS
+from covey.cli.tap.model.entries import ACTION_TOPICS
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.processes import Processes
 from covey.components.client.built_in import COMPONENTS
@@ -81,7 +82,8 @@ class BrokerFilter:
         responses = _all([_IS_RESPONSE, _combine(self._filter, self._bound_response).upper])
         jobs = _all([_is_among("topic", JOB_TOPICS), _combine(self._filter, self._bound_job).upper])
         drains = _all([_IS_RESPONSE, _matches("topic", DRAIN_TOPICS)])  # They tell a restart from a crash.
-        return _format(_any([requests, responses, jobs, drains, self._calls_to_programs()]))
+        actions = _matches("topic", ACTION_TOPICS) if "topic" in fields_of(self._filter) else False  # Named by bodies.
+        return _format(_any([requests, responses, jobs, drains, actions, self._calls_to_programs()]))
 
     def _calls_to_programs(self) -> Condition:
         """Select the calls to the programs that the filter names. Their responses show which client is which."""

@@ -148,6 +148,11 @@ class Criteria:
         patterns = [pattern for test in tests for pattern in test.patterns if not pattern.startswith("*")]
         return any(fnmatch.filter(self._names.of_address(address), pattern) for pattern in patterns)
 
+    def names_controllers(self) -> bool:
+        """Whether the filter asks for the calls to a controller."""
+        tests = [test for test in self._tests.values() if not test.is_negated]
+        return any(pattern.startswith("controller.") for test in tests for pattern in test.typed_patterns)
+
     def _replace_name_tests(self, node: Node) -> Node:
         match node:
             case Unary("!", inner):
@@ -206,6 +211,8 @@ class Criteria:
             names += [job.trace, short_trace_id(job.trace)]
         if field == "topic" and job:
             names += ["job", job.title, f"job {job.id}"]
+        if field == "topic" and entry.action:
+            names.append(entry.subject)
         return names
 
     def _evaluate(self, kind: str, record: Record, outcome: str | None, names_of: Callable[[str], list[str]]) -> bool:

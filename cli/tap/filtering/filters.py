@@ -28,7 +28,9 @@ _PAYLOAD_FIELDS = {BODY: FieldType("any"), "headers": FieldType("map", entries=F
 CLIENT_FIELDS = {**FIELDS, **_PAYLOAD_FIELDS, OUTCOME: FieldType("text")}
 _ADDRESS_FIELDS = (Name("source"), Name("destination"))
 _TOPIC = re.compile(r"[^\s\"'=<>&|!()]+")
-_NAME = re.compile(r"\w[\w-]*(@[\w-]+)?")
+_NAME = re.compile(r"(controller\.)?\w[\w-]*(@[\w-]+)?")
+_DOTTED_NAME = re.compile(r"[\w-]+(\.[\w-]+)+")
+_WHOLE_CONTROLLER = re.compile(r"controller\.[^.]+(\.[*%])?")
 _FAILURES = ("failed", "lost", "refused", "dropped", "no answer", "no subscriber")
 _JOB_STEPS = ("added", "already added", "started", "postponed", "done", "cancelled")
 _OUTCOMES = ("ok", "waiting", "answer unseen", "published", "sent", *_JOB_STEPS, *_FAILURES)
@@ -47,12 +49,14 @@ def compile_filter(text: str) -> Predicate:
 
 
 def _is_name(text: str) -> bool:
-    """Whether text is the name of a service, a program or a queue, such as `ledger` or `ledger@n2`."""
+    """Whether text is the name of a service, a program or a queue, such as `ledger@n2` or `controller.inbox`."""
     return bool(_NAME.fullmatch(text)) and text not in (*CLIENT_FIELDS, *FIELDS["kind"].choices, "true", "false")
 
 
 def is_pattern(text: str) -> bool:
     """Whether text is a topic pattern such as `app.*`. Raises BadExpression if it is no name or expression either."""
+    if _is_name(text):
+        return False
     try:
         compile_filter(text)
     except BadExpression as error:
@@ -62,16 +66,30 @@ def is_pattern(text: str) -> bool:
             error.hint = f"write --kind {text}"
         if text in _FAILURES:
             error.hint = f"write '{OUTCOME} == {quote(text)}'"
-        if not _is_name(text):
-            raise
+        raise
     return False
 
 
 def to_expression(text: str) -> str:
     """Return the expression for a filter, a name or a topic pattern; raises BadExpression."""
     if _is_name(text):
-        return f"source == {quote(text)} || destination == {quote(text)}"
-    return f"topic =~ {quote(text)}" if text and is_pattern(text) else text
+        return _name_to_expression(text)
+    if not text or not is_pattern(text):
+        return text
+    if _DOTTED_NAME.fullmatch(text):  # It may be a service's name, with which the topics of its calls begin.
+        return f'(topic =~ {quote(text)} || kind != "event" && topic =~ {quote(f"{text}.*")})'
+    return f"topic =~ {quote(text)}"
+
+
+def _name_to_expression(name: str) -> str:
+    """Return the expression for what a service sends and receives. A controller is also found by its plugin's name."""
+    tests = f"source == {quote(name)} || destination == {quote(name)}"
+    if name.startswith("controller."):  # An event may have such a topic.
+        return f"{tests} || topic == {quote(name)}"
+    if name.partition("@")[0] in BUILT_IN or name.startswith("client-"):
+        return tests
+    names = f"[{quote(name)}, {quote(f'controller.{name}')}]"
+    return f"source in {names} || destination in {names}"
 
 
 def filter_hints(text: str) -> list[str]:
@@ -124,7 +142,10 @@ def _comparison_hints(node: Binary, value: str) -> list[str]:
 
 
 def names_traffic(text: str) -> bool:
-    """Whether a filter asks for a topic, a trace or one of covey's components, so that no match may be hidden."""
+    """Whether a filter asks for a topic, a trace or one of covey's components, so that no match may be hidden.
+
+    A controller counts as a program, so neither its name nor the pattern for all of its methods does.
+    """
     return bool(text) and _names_traffic(parse(text))
 
 
@@ -136,9 +157,10 @@ def _names_traffic(node: Node) -> bool:
     if node.operator not in ("==", "=~", "like", "in"):
         return False
     field = node.right if isinstance(node.left, Literal) else node.left
+    values = [value for value in _string_operands(node) if not _WHOLE_CONTROLLER.fullmatch(value)]
     if field in _ADDRESS_FIELDS:
-        return any(value.startswith((*BUILT_IN, "controller")) for value in _string_operands(node))
-    return field in (Name("topic"), Name("cause")) and any(value.strip("*%") for value in _string_operands(node))
+        return any(value.startswith((*BUILT_IN, "controller")) for value in values)
+    return field in (Name("topic"), Name("cause")) and any(value.strip("*%") for value in values)
 
 
 def reads_payload(node: Node) -> bool:

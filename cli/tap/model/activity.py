@@ -8,7 +8,6 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from typing import Protocol
 
 from covey.bus.capture.record import Record
@@ -17,7 +16,7 @@ from covey.components.client.built_in import BUILT_IN
 
 from .calls import GRACE_SECONDS, Call, Calls
 from .controller_restarts import ControllerRestarts
-from .entries import ActivityEntry, Unanswered
+from .entries import ActivityEntry, Unanswered, is_action
 from .jobs import EXCHANGE, RESPONSE_STEPS, Jobs, JobStep
 from .processes import Processes
 from .queue_starts import QueueStarts
@@ -31,14 +30,13 @@ PAST_PATIENCE_SECONDS = 60.0
 MAX_QUEUED_CALLS = 10_000
 """The limit for the queue, and for the unanswered calls that are watched for their timeouts."""
 
-ACTION_TOPICS = "controller.*.action"
-"""A component makes these calls, but they run a resource's action for a user, so they are not covey's own steps."""
-
 
 class EntryFilter(Protocol):
     def matches_entry(self, entry: ActivityEntry) -> bool: ...
 
     def names_sender(self, address: str) -> bool: ...
+
+    def names_controllers(self) -> bool: ...
 
 
 @dataclass
@@ -149,7 +147,9 @@ class Activity:
         # A busy worker's exchange is not routine, but the steps of its jobs stand for it.
         if call.request.topic == EXCHANGE or any(each.is_routine for each in call.messages):
             return self.hides_routine
-        if fnmatchcase(call.request.topic, ACTION_TOPICS):
+        if is_action(call.request):  # A component makes the call, but for a user.
+            return False
+        if call.request.topic.startswith("controller.") and self.filter.names_controllers():
             return False
         source = call.request.source
         return self.hides_routine and self.processes.is_component(source) and not self.filter.names_sender(source)

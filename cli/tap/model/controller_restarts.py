@@ -46,7 +46,9 @@ class ControllerRestarts:
         if not is_from_broker(response):  # A controller that stops in order ends its long polls itself.
             return is_restarting and code == ServiceDied.code and response.traffic_class == WAITING
         # The DCM learns from this error whether a controller runs, and reports a failed start itself.
-        return code == NoService.code and (is_restarting or _is_from_supervisor(call))
+        # The other components ping a controller until it does.
+        is_probe = _is_from_supervisor(call) or request.topic.endswith(".ping")
+        return code == NoService.code and (is_restarting or is_probe)
 
 
 def _is_from_supervisor(call: Call) -> bool:

@@ -1,19 +1,32 @@
 """What a line of the brief view says about a call, an event or a step of a job."""
 
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Any, Literal
 
 from covey.bus.capture.record import Record
 from covey.bus.text.node_names import NodeFormatter
 from covey.bus.text.timestamps import format_time
 from covey.bus.text.trace_ids import short_trace_id
+from covey.errors import Malformed
 
 from .calls import Call, reports_failed_event
-from .jobs import JobStep, find_time
+from .jobs import JOB_TOPICS, JobStep, find_time
+from .payload import decode_payload
 from .routine import is_expected
 
 Unanswered = Literal["waiting", "no answer", "answer unseen"]
 """`no answer`: the caller's timeout has passed. `answer unseen`: the tap has lost messages since the request."""
+
+ACTION_TOPICS = "controller.*.action"
+
+BODY_TOPICS = (*JOB_TOPICS, ACTION_TOPICS)
+"""The topics whose bodies tell what a line is about."""
+
+
+def is_action(record: Record) -> bool:
+    """Whether a message makes a controller run a resource's action."""
+    return record.kind == "request" and fnmatchcase(record.topic, ACTION_TOPICS)
 
 
 @dataclass(frozen=True)
@@ -40,10 +53,25 @@ class ActivityEntry:
         return self.job.queue if self.job else self.call.recipient
 
     @property
+    def action(self) -> str | None:
+        """The name of the action that the call runs, if its body was captured."""
+        request = self.call.request
+        if request.body is None or not is_action(request):
+            return None
+        try:
+            body = decode_payload(request)
+        except Malformed, RecursionError:
+            return None
+        name = body.get("name") if isinstance(body, dict) else None
+        return name if isinstance(name, str) else None
+
+    @property
     def subject(self) -> str:
-        """The job, or the method of a call, since its service is the recipient, or else the whole topic."""
+        """The job, the action, or the method of a call, since its service is the recipient, or else the whole topic."""
         if self.job:
             return self.job.title
+        if action := self.action:
+            return f"action {action}"
         request = self.call.request
         service, _, method = request.topic.rpartition(".")
         is_method = request.kind == "request" and service == request.destination.partition("@")[0]

@@ -7,7 +7,7 @@ from covey.bus.capture.flight_recorder import MAX_STORED_BODY_BYTES
 from covey.bus.capture.record import Record
 from covey.cli.tap.filtering.criteria import Criteria
 from covey.cli.tap.model.activity import Activity
-from covey.cli.tap.model.entries import ActivityEntry
+from covey.cli.tap.model.entries import BODY_TOPICS, ActivityEntry, is_action
 from covey.cli.tap.model.jobs import JOB_TOPICS
 from covey.cli.tap.model.shown_names import ShownNames
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ class BriefView(View):
     """Prints what programs did."""
 
     prefers_bodies = True
-    body_topics = JOB_TOPICS
+    body_topics = BODY_TOPICS
     filters_calls = True
     prints_losses = True
 
@@ -45,7 +45,7 @@ class BriefView(View):
 
     def take(self, record: Record) -> None:
         self.report_missed(record.lost)
-        if not self._keeps_bodies and record.topic not in JOB_TOPICS:
+        if not (self._keeps_bodies or record.topic in JOB_TOPICS or is_action(record)):
             record = replace(record, body=None, error=record.read_error())  # Calls are remembered for a while.
         self._explain_missing_jobs(record)
         self.activity.take(record)

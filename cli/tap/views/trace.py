@@ -18,7 +18,8 @@ from covey.bus.messages import FIRST_RECEIPT_ID
 from covey.bus.text.control_characters import one_line
 from covey.bus.text.trace_ids import is_short_trace_id
 from covey.cli.core.output import print_note
-from covey.cli.tap.model.jobs import JOB_TOPICS, JobStep, find_time
+from covey.cli.tap.model.entries import BODY_TOPICS
+from covey.cli.tap.model.jobs import JobStep, find_time
 from covey.cli.tap.model.processes import ANONYMOUS, Processes, is_from_broker, service_of
 from covey.cli.tap.model.routine import is_expected
 from covey.cli.tap.model.work import Selected, Work, needs_all_traces
@@ -86,7 +87,7 @@ class TraceView(PairView):
         super().__init__(*args, **kwargs)
         self._short_id = trace if is_short_trace_id(trace) else ""
         if needs_all_traces(trace):
-            self.body_topics = JOB_TOPICS
+            self.body_topics = BODY_TOPICS
         self.folds = folds
         self._work = Work("" if w3c_trace_id(trace) else trace)
         self._lanes: dict[str, str] = {}  # By process.

@@ -9,7 +9,7 @@ import pytest
 from covey.bus.capture.capture_file import Segments
 from covey.bus.capture.record import Record
 from covey.bus.codec import encode_error
-from covey.bus.routine import CHECKS, WAITING
+from covey.bus.routine import CHECKS, ROUTINE, WAITING
 from covey.errors import CoveyError, NoService, Refused, ServiceDied
 from support.bus.fake_tap import record
 from support.bus.samples import tap_state
@@ -85,6 +85,60 @@ def test_a_restart_hides_no_other_error(
     recording.call(1, "dcm", "controller.a.drain", [], by="controllers")
     recording.call(at, caller, topic, error, by=by, declared_class=WAITING if topic.endswith("reports") else "")
     assert recording.read("--kind", "error") == [f"{topic.rpartition('.')[2]} {error.code}"]
+
+
+@pytest.fixture
+def shipped(recording: Recording) -> Recording:
+    """A controller starts, runs two actions and is polled. Another one runs an action too."""
+    served = {"by": "client-9"}
+    recording.call(0, "resources", "controller.notebook.ping", ABSENT, by="bus")
+    recording.call(1, "dcm", "controller.notebook.status", ABSENT, by="bus")
+    recording.call(2, "resources", "controller.notebook.action", {}, body={"name": "Add"}, **served)
+    recording.call(3, "resources", "controller.notebook.action", {}, body={"name": "Clear"}, **served)
+    recording.call(4, "resources", "controller.notebook.read", [], cause="run", **served)
+    recording.call(5, "resources", "controller.notebook.discover", [], declared_class=ROUTINE, **served)
+    recording.call(6, "resources", "controller.file.action", {}, body={"name": "Touch"}, by="controllers")
+    return recording
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["controller.notebook"],
+        ["controller.notebook@n1"],
+        ["notebook"],
+        ["controller.notebook.*"],
+        ["--destination", "controller.notebook"],
+    ],
+)
+def test_naming_a_controller_shows_its_calls_without_routine_ones(shipped: Recording, words: list[str]) -> None:
+    assert shipped.read(*words) == ["action Add ok", "action Clear ok", "read ok"]
+    assert len(shipped.read(*words, "--routine")) == 6
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (["controller.notebook.ping"], "ping bus.no_service"),
+        (["notebook", "--topic", "status"], "status bus.no_service"),
+        (["controller.*.discover"], "discover ok"),
+        (["--topic", "action Clear"], "action Clear ok"),
+    ],
+)
+def test_naming_a_method_or_an_action_shows_it(shipped: Recording, words: list[str], line: str) -> None:
+    assert shipped.read(*words) == [line]
+
+
+def test_a_name_with_a_dot_selects_a_service_or_a_topic(recording: Recording) -> None:
+    recording.call(0, "client-7", "shop.eu.order", None)
+    recording.call(1, "client-7", "shop.europe.refund", None)
+    assert recording.read("shop.eu") == recording.read("shop.eu.order") == ["order ok"]
+
+
+@pytest.mark.parametrize("body", ["<redacted>", {"name": 7}, ["name"]])
+def test_an_action_without_a_readable_name_has_a_plain_line(recording: Recording, body: Any) -> None:
+    recording.call(0, "resources", "controller.a.action", {}, body=body)
+    assert recording.read() == ["action ok"]
 
 
 def test_a_trace_folds_only_the_quick_successful_lookups_of_components(recording: Recording) -> None:
