@@ -18,6 +18,7 @@ from covey.bus.machine import Abandoned, Asked, Message, Publish, Reply, Send
 from covey.errors import CoveyError
 
 from .client import Client
+from .services.service import current_cause
 
 log = logging.getLogger(__name__)
 
@@ -153,7 +154,9 @@ class Driver[E]:
             self._arm_timer()
         else:  # A loop whose clock counts whole milliseconds may fire slightly early.
             self._now = max(self._now, self._timer_deadline)
-            self.feed()
+            # A timer inherits the trace of whichever input has set it, and would pass that on to every later timer.
+            with current_cause.set(""):
+                self.feed()
 
 
 def settle(future: asyncio.Future[Any], result: Any) -> None:

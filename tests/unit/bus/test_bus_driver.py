@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from covey.bus.machine import Asked, Reply
 from covey.bus.rpc.driver import Driver, PeerDecoder
+from covey.bus.rpc.services.service import current_cause
 from covey.errors import ReadOnly
 
 
@@ -84,6 +85,19 @@ def test_a_machine_is_stepped_once_at_its_deadline(loop: Loop) -> None:
     feed_with_deadline(Driver(machine, lambda effect: None), machine, 101.0)
     loop.advance_to(110.0)
     assert machine.steps == [(101.0, None)]
+
+
+async def test_work_at_a_deadline_is_not_part_of_the_trace_that_has_set_the_timer() -> None:
+    class Poller(Machine):
+        def step(self, now: float, input: Any = None) -> list[Any]:
+            self.deadline = now if input else None
+            return ["effect"]
+
+    causes: asyncio.Queue[str] = asyncio.Queue()
+    driver = Driver(Poller(), lambda effect: causes.put_nowait(current_cause.get()))
+    with current_cause.set("client-7@1#1"):
+        driver.feed("request")
+    assert [await causes.get(), await causes.get()] == ["client-7@1#1", ""]
 
 
 def test_a_postponed_deadline_reuses_the_timer_and_fires_on_time(loop: Loop) -> None:

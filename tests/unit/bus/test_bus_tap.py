@@ -136,6 +136,15 @@ def test_an_oversized_body_is_reported_by_size_only(monkeypatch: pytest.MonkeyPa
     ]
 
 
+@pytest.mark.parametrize("payload", [True, False])
+def test_payload_topics_may_be_patterns(payload: bool) -> None:
+    taps = Taps()
+    number = taps.attach(TapOptions(payload=payload, payload_topics=frozenset({"a.*.run", "b[1]"})), 0.0)
+    for topic in ("a.x.run", "b[1]", "a.x.read", "b1"):
+        offer(taps, topic)
+    assert [record.body is not None for record in taps.get(number).take_now(10)] == [payload, payload, False, False]
+
+
 def test_a_batch_is_shown_item_by_item() -> None:
     taps = Taps()
     number = taps.attach(TapOptions(payload=True), 0.0)
