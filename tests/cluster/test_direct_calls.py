@@ -17,6 +17,7 @@ import pytest
 from covey import testing
 from covey.bus.transport.call_socket import ATTACH_ENVELOPE, MAX_SOCKETS, CallSocket
 from covey.bus.transport.flow_control import WINDOW_MESSAGES
+from pydantic import BaseModel
 from support.blocking import PATIENCE, held, stopped
 from support.waiting import block_until
 
@@ -300,3 +301,18 @@ def test_another_process_cannot_attach_a_socket_even_with_the_channel(daemon, bu
     frames = ATTACH_ENVELOPE.hex(), bus._bus._outbox.connection.channel.hex()
     command = [sys.executable, "-c", ATTACH, f"ipc://{daemon.state}/run/bus.sock", *frames]
     assert subprocess.check_output(command, text=True, timeout=PATIENCE) == "refused\n"
+
+
+def test_a_model_is_returned_on_the_connections_thread_too(daemon, peer, direct_requests):
+    class User(BaseModel):
+        name: str
+        age: int = 0
+
+    def get() -> User:
+        return User(name="ann")
+
+    with peer.serve("users", {"get": get}), covey.connect_sync(daemon.state) as bus:
+        direct_requests.clear()
+        user = bus.call_as(User, "users", "get")  # The first call has no socket yet.
+        assert not direct_requests
+    assert (user, user.model_fields_set) == (User(name="ann"), {"name"})

@@ -8,6 +8,7 @@ import inspect
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from typing import Any
 
 
@@ -46,10 +47,15 @@ class LoopJob(ABC):
             raise self._error
         return self._result
 
-    def _await(self, future: asyncio.Future[Any], on_done: Callable[[asyncio.Future[Any]], None]) -> None:
+    def _await(
+        self,
+        future: asyncio.Future[Any],
+        on_done: Callable[[asyncio.Future[Any]], None],
+        context: Context | None = None,
+    ) -> None:
         self._running.add(self)
         self._awaited = future
-        future.add_done_callback(on_done)
+        future.add_done_callback(on_done, context=context)
 
     def _finish(self, result: Any = None, error: BaseException | None = None) -> None:
         self._running.discard(self)
@@ -81,13 +87,14 @@ class CallJob(LoopJob):
     """
 
     def start(self) -> None:
-        self._resume()
+        self._context = copy_context()  # As in a task, all steps share it, so that one can reset what another has set.
+        self._context.run(self._resume)
 
     def _resume(self, awaited: asyncio.Future[Any] | None = None) -> None:
         try:
             if awaited is None:
                 self._coroutine = self._function()
-            self._await(self._coroutine.send(None), self._resume)
+            self._await(self._coroutine.send(None), self._resume, self._context)
         except StopIteration as end:
             self._finish(end.value)
         except BaseException as error:
