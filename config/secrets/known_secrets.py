@@ -6,6 +6,7 @@ errors on the bus, log lines and failure reasons. Scrub text before truncating i
 
 import base64
 import json
+import re
 import threading
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
@@ -30,6 +31,9 @@ MAX_CHARACTERS = 4_000_000
 
 INDEX_THRESHOLD = 1000
 """With more spellings and characters than this, a text is indexed before it is searched."""
+
+_SHORTENED_INPUT = re.compile(r"(?<=input_value=)(.{1,25})\.\.\.(.{1,24})(?=, input_type=)")
+"""The start and the end of a long value, as an error of pydantic quotes them."""
 
 Source = Literal["option", "caller", "controller"]
 """Each source has its own quota, so that a large discovery cannot displace a password from the node file."""
@@ -89,6 +93,8 @@ def scrub(text: str) -> str:
         known = [
             spelling for pool in _pools.values() for spellings in pool.spellings.values() for spelling in spellings
         ]
+    if "input_value=" in text:
+        text = _SHORTENED_INPUT.sub(lambda match: _redact_shortened(match, known), text)
     if len(known) > INDEX_THRESHOLD and len(text) > INDEX_THRESHOLD:
         starts = {text[index : index + MIN_SECRET_LENGTH] for index in range(len(text))}
         known = [spelling for spelling in known if spelling[:MIN_SECRET_LENGTH] in starts]
@@ -112,6 +118,14 @@ def scrub_data(value: Any) -> Any:
         return value
     text = repr(value)
     return value if (scrubbed := scrub(text)) == text else scrubbed
+
+
+def _redact_shortened(match: re.Match[str], secrets: list[str]) -> str:
+    """Hide a shortened value if its gap may be inside a secret, whose remains no search would find."""
+    before_gap = match[1][-MIN_SECRET_LENGTH:]
+    after_gap = match[2][:MIN_SECRET_LENGTH]
+    is_cut = any(before_gap in secret or after_gap in secret for secret in secrets)
+    return REDACTED if is_cut else match[0]
 
 
 def _redact(text: str, secrets: list[str]) -> str:

@@ -20,6 +20,7 @@ from covey.config.secrets.known_secrets import remember_secret, scrub
 from covey.controllers.commands.subprocesses import CommandResult
 from covey.controllers.schema.values import format_value
 from covey.plugins.tracebacks import format_error
+from pydantic import BaseModel, ValidationError
 
 SPELLINGS: list[Callable[[str], str]] = [
     str,
@@ -123,3 +124,20 @@ def test_a_log_handler_on_the_replaced_stream_does_not_loop(capsys: pytest.Captu
         finally:
             logging.getLogger().removeHandler(handler)
     assert capsys.readouterr().err == "once\n"
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 60])
+def test_a_secret_that_pydantic_has_shortened_is_hidden(padding):
+    class Login(BaseModel):
+        user: str
+
+    def describe_failure(**fields):
+        with pytest.raises(ValidationError) as raised:
+            Login(**fields)
+        return scrub(str(raised.value))
+
+    secret = "sk_live_0123456789abcdefghijklmnopqrstuvX"
+    remember_secret(secret, "caller")
+    for text in describe_failure(key=secret, note=padding), describe_failure(note=padding, key=secret):
+        assert "input_value=<redacted>, input_type=dict" in text and scrub(text) == text
+    assert "'note': 'yyyy" in describe_failure(note="y" * 60)
