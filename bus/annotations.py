@@ -62,4 +62,8 @@ def _scopes(owner: Any) -> Iterator[tuple[dict[str, Any], dict[str, Any], dict[s
             yield _read_annotations(base), dict(vars(base)), module_names
     else:
         type_parameters = {parameter.__name__: parameter for parameter in getattr(owner, "__type_params__", ())}
-        yield _read_annotations(owner), getattr(inspect.unwrap(owner), "__globals__", {}), type_parameters
+        wrapped = inspect.unwrap(owner)
+        global_names = getattr(wrapped, "__globals__", {})
+        yield _read_annotations(owner), global_names, type_parameters
+        if wrapped is not owner:  # `functools.wraps` does not copy annotations that were assigned.
+            yield _read_annotations(wrapped), global_names, type_parameters

@@ -3,10 +3,12 @@
 from __future__ import annotations  # noqa: TID251 (this module stands for those of users)
 
 from dataclasses import dataclass
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Protocol
 
 import covey
 import pytest
+from covey.bus.annotations import evaluate_annotation
 from covey.bus.rpc.services.service import Service
 from covey.controllers.runtime.options import options_model
 from pydantic import BaseModel
@@ -74,3 +76,12 @@ def test_a_controller_needs_only_the_type_of_its_options() -> None:
     assert options_model(Working) is Options
     with pytest.raises(covey.PluginError, match=r"`options` in .*TYPE_CHECKING"):
         options_model(Broken)
+
+
+def test_assigned_annotations_apply_through_a_decorator():
+    def generated():
+        pass
+
+    generated.__annotations__ = {"return": int}
+    decorated = wraps(generated)(lambda: None)
+    assert evaluate_annotation(decorated, "return") is int
