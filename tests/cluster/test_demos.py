@@ -52,7 +52,7 @@ def test_the_tour_shows_each_step_on_a_few_screens() -> None:
     assert demo.returncode == 0
     assert len(output.splitlines()) <= 165
     assert not [line for line in output.splitlines() if len(line) > 100]
-    steps = ["elm +mail +3", "resources > resources@elm", "action +ok", "oak +down", "elm +mail +0"]
+    steps = ["elm +mail +3", "resources > resources@elm", "action Purge +ok", "oak +down", "elm +mail +0"]
     steps += ["to +night", "oak +mail +2", "What to try next"]
     assert re.search(".*".join(steps), output, re.DOTALL)
 
