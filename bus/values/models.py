@@ -210,7 +210,7 @@ def _encode_field(sends_secrets: bool, value: Any) -> Any:
     if hasattr(value, "get_secret_value"):  # pydantic would silently send asterisks.
         if sends_secrets and isinstance(secret := value.get_secret_value(), str | bytes):
             return secret_values.mark(secret)
-        hint = "pass its `get_secret_value()`, or give its field a field_serializer"
+        hint = "only calls, events and jobs hide one, of str or bytes; its `get_secret_value()` is sent unprotected"
         raise TypeError(f"a {type(value).__name__} is not sent implicitly: {hint}")
     try:
         return TypeAdapter(Any).dump_python(value, mode="json")
