@@ -1,11 +1,13 @@
 """Reads a result's annotation for `result_types`: its alternatives, and what each of them allows."""
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Annotated, Any, Literal, TypeVar, Unpack, get_args, is_protocol
 
 from .pydantic_types import RecordField, class_of, is_pydantics, is_record, list_members, list_parts
 
+LISTS = (list, tuple, set, frozenset, deque)
 SCALARS = (int, float, str, bytes)
 _OWN_PACKAGES = tuple(f"covey.{name}." for name in ("bus", "cli", "components", "config", "controllers", "plugins"))
 

@@ -6,7 +6,6 @@ TypeError, whose message has no data. An annotation without records, serializers
 value is only checked by `stray_records`.
 """
 
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property, partial
 from typing import Any, Literal, get_args
@@ -27,6 +26,7 @@ from .pydantic_types import (
     read_tag,
 )
 from .result_annotations import (
+    LISTS,
     SCALARS,
     DeclaredModel,
     admits,
@@ -43,7 +43,6 @@ from .result_annotations import (
 
 Limit = Callable[[Any], Any]
 
-_LISTS = (list, tuple, set, frozenset, deque)
 _ALWAYS_KEPT = (type(None), msgspec.Raw, DeclaredModel, BaseException, Awaitable)
 
 
@@ -99,9 +98,9 @@ class _Limiter:
             return _keep if is_declared else lambda value: self.limit(conversion.encode(value))
         if issubclass(cls, Mapping) and self._mappings:
             return self._limit_mapping
-        if issubclass(cls, _LISTS) and self._lists and not (is_record(cls) and self._records):
+        if issubclass(cls, LISTS) and self._lists and not (is_record(cls) and self._records):
             return self._limit_list
-        has_parts = is_record(cls) or issubclass(cls, (Mapping, *_LISTS))
+        has_parts = is_record(cls) or issubclass(cls, (Mapping, *LISTS))
         is_lone_scalar = issubclass(cls, SCALARS) and not self._is_item
         if not has_parts and (is_lone_scalar or self._others or not self._records):
             return wrap_secret
@@ -181,7 +180,7 @@ class _RecordLimiter:
         """Limit a value of any class; raises TypeError if it cannot be this record."""
         if has_own_fields(self.cls):
             return self.limit_instance(self._validate(value))
-        is_positional = isinstance(value, _LISTS) and not is_record(type(value))
+        is_positional = isinstance(value, LISTS) and not is_record(type(value))
         if isinstance(value, SCALARS) or (is_positional and not is_sent_as_list(self.cls)):
             raise TypeError("it has no fields")
         if isinstance(value, Mapping) and any(value.get(key, tag) != tag for key, tag in read_tag(self.cls).items()):
@@ -281,7 +280,7 @@ def _limit_opaque(dump: Any, limiter: _Limiter) -> Any:
     """Limit only the opaque records in what pydantic has dumped, since a serializer may have shaped the rest."""
     if isinstance(dump, dict):
         return {key: _limit_opaque(item, limiter) for key, item in dump.items()}
-    if isinstance(dump, _LISTS):
+    if isinstance(dump, LISTS):
         return [_limit_opaque(item, limiter) for item in dump]
     return limiter.limit(dump) if is_opaque(type(dump)) else dump
 

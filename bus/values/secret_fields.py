@@ -5,7 +5,6 @@ such data without a warning. msgspec calls no hook for a dataclass or a struct, 
 encoded. The value itself is never changed: what has such data is copied.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from datetime import date, time, timedelta
@@ -16,7 +15,7 @@ from itertools import chain
 from operator import is_
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, Literal, get_args
+from typing import Any, Generic, Literal, get_args
 from uuid import UUID
 
 import msgspec
@@ -37,6 +36,7 @@ from .pydantic_types import (
     strip_metadata,
 )
 from .result_annotations import (
+    LISTS,
     SCALARS,
     DeclaredModel,
     admits,
@@ -51,7 +51,6 @@ from .result_annotations import (
 
 _SCALAR_CLASSES = frozenset({NoneType, bool, *SCALARS})
 _FIELDLESS = (*SCALARS, NoneType, date, time, timedelta, Decimal, UUID, Enum, PurePath)
-_LISTS = (list, tuple, set, frozenset, deque)
 
 
 def wrap_secrets(value: Any) -> Any:
@@ -82,23 +81,35 @@ def _has_secret_field(values: Iterable[Any]) -> bool:
         if cls is DeclaredModel:
             value = value.value
             cls = type(value)
-        declares_secrets, list_children = _read_class(cls)
+        declares_secrets, is_generic, list_children = _read_class(cls)
+        if is_generic and not declares_secrets:
+            declares_secrets = _declares_secrets(_read_generic_type(value))
         if declares_secrets or (list_children and _has_secret_field(list_children(value))):
             return True
     return False
 
 
 @lru_cache(MAX_CACHED_ANNOTATIONS)
-def _read_class(cls: type) -> tuple[bool, Callable[[Any], Iterable[Any]] | None]:
-    """Return whether a class has a secret field, and how to list the parts of an instance that could have one."""
+def _read_class(cls: type) -> tuple[bool, bool, Callable[[Any], Iterable[Any]] | None]:
+    """Return whether a class has a secret field, whether it is generic, and how to list the parts of an instance."""
     if is_record(cls):
         places = _place_fields(cls)
         names = [*places, "model_extra"] if _has_extras(cls) else list(places)
-        declared = [*places.values(), *_place_computed_secrets(cls).values(), _place_extras(cls)]
-        return any(place.has_secrets for place in declared), partial(_list_attributes, names) if names else None
+        return _declares_secrets(cls), issubclass(cls, Generic), partial(_list_attributes, names) if names else None
     if issubclass(cls, dict):
-        return False, dict.values
-    return False, iter if issubclass(cls, _LISTS) else None
+        return False, False, dict.values
+    return False, False, iter if issubclass(cls, LISTS) else None
+
+
+@cache_by_annotation
+def _declares_secrets(record: Any) -> bool:
+    declared = [*_place_fields(record).values(), *_place_computed_secrets(record).values(), _place_extras(record)]
+    return any(place.has_secrets for place in declared)
+
+
+def _read_generic_type(record: Any) -> Any:
+    """Return the type that has made a record, such as `Box[SecretStr]`, or its class if Python has not kept that."""
+    return getattr(record, "__orig_class__", type(record))
 
 
 def _list_attributes(names: list[str], record: Any) -> list[Any]:
@@ -192,7 +203,7 @@ class _Place:
             return self._wrap_record(value)
         if isinstance(value, Mapping):
             return self._wrap_mapping(value)
-        return self._wrap_items(value) if isinstance(value, _LISTS) else value
+        return self._wrap_items(value) if isinstance(value, LISTS) else value
 
     def _fits(self, value: Any) -> bool:
         """Whether a value is a secret, is absent, or stands for another member."""
@@ -201,7 +212,7 @@ class _Place:
             return True
         if isinstance(value, Mapping) and (self._mappings or self._records):
             return True
-        if isinstance(value, _LISTS) and self._lists:
+        if isinstance(value, LISTS) and self._lists:
             return True
         admitting = [member for member in self._members if admits(member, cls)]
         return any(class_of(member) is not Literal or value in get_args(member) for member in admitting)
@@ -215,9 +226,9 @@ class _Place:
             if place.wrap(computed) is not computed:  # pydantic computes it again, so it cannot be replaced.
                 raise TypeError(f"the computed field {name} of {cls.__name__} is declared secret, but is plain data")
         places = _place_fields(cls)
-        for generic in self._records:
+        for generic in *self._records, _read_generic_type(record):
             if get_args(generic) and class_of(generic) in cls.__mro__:
-                places = places | _place_fields(generic)
+                places = places | {name: place for name, place in _place_fields(generic).items() if place.has_secrets}
         wrapped = {name: place.wrap(getattr(record, name)) for name, place in places.items() if hasattr(record, name)}
         changes = {name: item for name, item in wrapped.items() if item is not getattr(record, name)}
         if not (changes or _has_extras(cls)):
@@ -259,7 +270,7 @@ class _Place:
             wrapped.append(self._find_part(types).wrap(item))
         if _are_same(wrapped, items):
             return items
-        return next(base for base in _LISTS if isinstance(items, base))(wrapped)
+        return next(base for base in LISTS if isinstance(items, base))(wrapped)
 
     @cached_property
     def _tuple_shapes(self) -> list[list[Any]]:

@@ -8,6 +8,8 @@ from covey.components.client.many_nodes import call_all
 from covey.config.labels import explain_no_match
 from covey.errors import Ambiguous, CoveyError, NotFound
 
+from .rounded_numbers import refuse_for_decimals
+
 Outcomes = dict[str, dict[str, Any]]
 """By the name of each node, either its `result` or its `error`."""
 
@@ -15,13 +17,16 @@ RESULTS_MARGIN_SECONDS = 5.0
 """How much later than the calls the command itself times out, so that a hung node does not cost the other results."""
 
 
-def call_nodes(service: str, verb: str, arguments: dict[str, Any], selector: dict[str, str]) -> int:
+def call_nodes(
+    service: str, verb: str, arguments: dict[str, Any], rounded: dict[str, str], selector: dict[str, str]
+) -> int:
     """Call the nodes that match, print each outcome, and return the exit code. An empty selector means all nodes."""
 
     async def request(session: Session) -> Outcomes:
         nodes = (await session.dcm().local()).nodes.values()
         if not selector and any(node["name"] == "all" for node in nodes):
             raise Ambiguous("one of the nodes is named 'all'", "call it by its number, or rename it")
+        await refuse_for_decimals(session, service, verb, "any", rounded)
         timeout = session.remaining_seconds
         session.restart_timeout(timeout + RESULTS_MARGIN_SECONDS)
         bus = session.bus

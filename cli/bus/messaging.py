@@ -65,7 +65,8 @@ def call(
     """Call a method of a service and print the result.
 
     Each VALUE is passed as JSON if it is valid JSON, and as a string otherwise. To pass digits as a string, quote them:
-    version='"1.10"'. The method `describe` lists a service's methods and their arguments.
+    version='"1.10"'. A number for a `Decimal` is refused unless a float can hold it, so quote a long one too. The
+    method `describe` lists a service's methods and their arguments.
 
     If the method returns a stream, each item is printed on a line as it arrives, and --timeout limits only the start.
     Items that are bytes are written to a pipe or a file unchanged. With -o json, each line is `{"item": ITEM}`.
@@ -88,8 +89,9 @@ def call(
         raise click.UsageError("Missing argument 'SERVICE'.")
     if verb is None:
         raise _missing_verb_error(service)
-    arguments = {name: parse_argument(text) for name, text in parse_pairs(pairs, "argument").items()}
-    return _send_call(service, verb, arguments, node, labels)
+    texts = parse_pairs(pairs, "argument")
+    arguments = {name: parse_argument(text) for name, text in texts.items()}
+    return _send_call(service, verb, arguments, texts, node, labels)
 
 
 def _missing_verb_error(word: str) -> UsageError:
@@ -117,32 +119,42 @@ def _call_like(trace: str, words: list[str], node: str | None, labels: tuple[str
         method = (words[0], words[1])
         words = words[2:]
     target = f"[{', '.join(labels)}]" if labels else node
-    new = prepare_call(trace, method, parse_pairs(tuple(words), "argument"), target)
+    texts = parse_pairs(tuple(words), "argument")
+    new = prepare_call(trace, method, texts, target)
     confirm("Send this call?", yes)
     with headers(new.headers):
-        return _send_call(*new.method, new.arguments, new.node, labels)
+        return _send_call(*new.method, new.arguments, texts, new.node, labels)
 
 
-def _send_call(service: str, verb: str, arguments: dict[str, Any], node: str | None, labels: tuple[str, ...]) -> int:
+def _send_call(
+    service: str, verb: str, arguments: dict[str, Any], texts: dict[str, str], node: str | None, labels: tuple[str, ...]
+) -> int:
+    """Send a call. `texts` has those of its arguments that the user has typed."""
+    from .rounded_numbers import find_rounded_numbers
+
+    rounded = find_rounded_numbers(texts, arguments)
     if labels or node == "all":
         from covey.cli.core.label_arguments import parse_labels
 
         from .many_nodes import call_nodes
 
-        return call_nodes(service, verb, arguments, parse_labels(labels))
-    return _call_node(service, verb, arguments, node)
+        return call_nodes(service, verb, arguments, rounded, parse_labels(labels))
+    return _call_node(service, verb, arguments, rounded, node)
 
 
-def _call_node(service: str, verb: str, arguments: dict[str, Any], node: str | None) -> int:
+def _call_node(service: str, verb: str, arguments: dict[str, Any], rounded: dict[str, str], node: str | None) -> int:
     """Call a method, print its result, and return the exit code.
 
     Set `may_have_run` on every CoveyError, so that a script knows whether it can safely repeat the call. It is False
     for an error while connecting, and True for an error while printing the result.
     """
+    from .rounded_numbers import refuse_for_decimals
+
     may_have_run = False
 
     async def request(session: Session) -> Any:
         nonlocal may_have_run
+        await refuse_for_decimals(session, service, verb, node, rounded)
         bus = session.bus
         cluster = bus.node.cluster_id if settings().cluster is not None else ""
         timeout = session.remaining_seconds

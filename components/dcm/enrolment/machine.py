@@ -259,7 +259,9 @@ class Applicant:
             if local.recorded != local.defined or (local.server and not local.promoted):
                 return [*self._report(""), Record(local.defined, local.server)]
             # A member surveys only to learn whether it is listed and must become a registry server.
-            if local.promoted or local.standalone or self._unlisted or not local.online:
+            if local.promoted or local.standalone:
+                return self._idle()
+            if self._unlisted or not local.online:
                 return self._idle()
             return []
         if local.problem:

@@ -172,6 +172,18 @@ def test_the_result_of_a_generic_dataclass_is_marked() -> None:
     assert_marked(encode_result(CheckedBox[Any], CheckedBox(Login.model_construct(password=TEXT))))
 
 
+@ignore_mismatch
+@pytest.mark.parametrize("generic", [Box, CheckedBox])
+def test_the_argument_of_a_generic_dataclass_declares_a_secret(generic: Any) -> None:
+    for box in generic[SecretStr](TEXT), generic[list[Password]]([TEXT]), generic[Box[SecretStr]](Box(TEXT)):
+        for value in box, {"rows": [box]}, Envelope(payload=box), make_struct(Box[Any], box):
+            assert_marked(codec.encode_with_secrets(value))
+        for annotation in generic, generic[Any]:
+            assert_marked(encode_result(annotation, box))
+        assert_refused(partial(codec.encode_with_secrets, {"value": box}, "registry.put"))
+    assert TEXT.encode() in hide_marked(codec.encode_with_secrets(generic[str](TEXT)))
+
+
 def test_a_plain_default_is_marked_and_stays_unset() -> None:
     class Settings(BaseModel):
         password: SecretStr = TEXT
