@@ -516,10 +516,11 @@ class RequestRouter:
                 return self.leading.primary
             if self._is_unrecoverable:
                 break
-            waited = asyncio.get_running_loop().time() - (self.discovery.searching_since or 0.0)
-            if waited >= NO_PRIMARY_GRACE_SECONDS:
+            grace_ends_at = (self.discovery.searching_since or 0.0) + NO_PRIMARY_GRACE_SECONDS
+            grace_seconds = grace_ends_at - self._loop.time()
+            if grace_seconds <= 0:
                 break
-            await self._primary_changed.wait(min(NO_PRIMARY_GRACE_SECONDS - waited, call.seconds_to_wait))
+            await self._primary_changed.wait(min(grace_seconds, call.seconds_to_wait))
         if call.unknown_outcome and call.request.changes_state:
             reason = (
                 call.unknown_outcome.message
