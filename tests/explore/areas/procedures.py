@@ -39,10 +39,10 @@ class Procedures(Area):
                 return False
         return True
 
-    def erase_state(self, node: str, keep: str = "") -> None:
+    def erase_state(self, node: str, keep: Sequence[str] = ()) -> None:
         """A node forgets the actions that it owes, but a new host's server starts with the present settings."""
         for path in self.world.site.nodes[node].state.iterdir():
-            if path.name != keep:
+            if path.name not in keep:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
         self.world.hosts[node].load()
 
@@ -188,6 +188,34 @@ class Procedures(Area):
                 await faults.boot(node)
                 await self.follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
 
+    @step("membership", node=("n3", SPARE_NODE), seconds=(10, 60))
+    async def run_standalone(self, node: str, seconds: float) -> None:
+        """A wiped host runs alone under the cluster's name, at its old address. Neither cluster may take the other."""
+        world, faults = self.world, self.world.area(Faults)
+        if not await self.prepare():
+            return
+        world.tags.add("node-undefined")
+        file = world.site.nodes[node].file
+        original = file.read_text()
+        standalone = json.loads(original) | {"cluster": {"name": CLUSTER_NAME, "servers": ["localhost"]}}
+        standalone["controllers"]["directory"] = {"enabled": False}  # A second cluster would have a second actor.
+        with world.disturbed.during([node]), world.moved.during([node]):
+            await faults.turn_off(node)
+            self.erase_state(node)
+            file.write_text(json.dumps(standalone))
+            await faults.boot(node)
+            await self.follow("cluster wait-for ready", on=node)
+            await asyncio.sleep(seconds)
+            for asked, expected in (node, [node]), ("n1", list(NODES)):
+                names = sorted(row["name"] for row in (await world.insist("node ls", asked)).data)
+                if names != expected:
+                    world.report("standalone-mixed", f"while {node} is standalone, {asked} lists {names}")
+            await faults.turn_off(node)
+            self.erase_state(node)
+            file.write_text(original)
+            await faults.boot(node)
+            await self.follow(f"cluster wait-for members={len(NODES)}", f"cluster wait-for servers={len(SERVERS)}")
+
     @step(
         "membership",
         commands=["cluster define", "cluster undefine", "cluster balance", "node define", "node move"],
@@ -283,7 +311,7 @@ class Procedures(Area):
         world = self.world
         await asyncio.gather(*map(world.area(Faults).turn_off, hosts))
         for each in hosts:
-            self.erase_state(each, keep="sent-alerts")
+            self.erase_state(each, keep=("plugin-data", "sent-alerts"))
         options = "--yes" if hold else "--yes --no-hold"
         outcome = await world.covey(f"registry restore {source} --node {node}.yaml {options}", node)
         assert outcome.code == 0, outcome
