@@ -71,6 +71,7 @@ def test_servers_wait_for_each_other_and_a_wiped_one_is_rebuilt(nodes: ClusterFa
     formed(first, "n1 n2 n3 n4", "n2 n3")
 
 
+@pytest.mark.extended
 def test_a_grown_cluster_survives_a_stale_list_a_lost_secret_and_a_rebuilt_server(nodes: ClusterFactory) -> None:
     cluster = nodes(4)
     generating_keys(cluster)

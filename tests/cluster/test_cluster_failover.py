@@ -28,6 +28,7 @@ from support.waiting import block_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.extended
 def test_adoption_moves_pause_and_node_offline_keep_one_owner(start_flags) -> None:
     flags = start_flags(2)
     first, second = flags.cluster

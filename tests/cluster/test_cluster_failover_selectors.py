@@ -8,6 +8,7 @@ pytestmark = pytest.mark.cluster
 WEB = {"role": "web"}
 
 
+@pytest.mark.extended
 def test_a_service_follows_the_labels_and_a_reload_warns_before_it_takes_the_last_node(start_flags) -> None:
     flags = start_flags(2, up=False)
     first, second = flags.cluster

@@ -37,6 +37,7 @@ def three() -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.extended
 def test_servers_return_with_new_and_with_swapped_addresses(three: Cluster) -> None:
     three[1].call("registry", "put", key="/app/kept", value=1)
     three[1].stop()

@@ -103,6 +103,7 @@ def test_components_that_block_or_die_leave_the_node_online(
     assert node.stop() == 0
 
 
+@pytest.mark.extended
 def test_a_reload_gives_plugins_the_new_code_of_their_middleware(nodes: ClusterFactory, tmp_path: Path) -> None:
     put_package(tmp_path, "covey-slow", SLOW, {"slow": "covey_slow:Slow"})
     module = put_middleware(tmp_path, "gate")
@@ -196,6 +197,7 @@ def test_restart_loads_new_code_and_reload_finds_plugins(nodes: ClusterFactory, 
     assert "covey:late" not in node.processes().values()
 
 
+@pytest.mark.extended
 def test_new_code_and_editable_installs_are_loaded_although_hooks_were_imported_before_the_fork(
     nodes: ClusterFactory, tmp_path: Path
 ) -> None:

@@ -21,8 +21,8 @@ from covey.plugins.manager import PluginManager
 from support.daemon_logs import following
 from support.manual import BLOCK, PAGES, ROOT, build_script, run_page
 
-EXTENDED_PAGES = {"how-to.md", "nodes.md"}
-"""Pages that replace a host in a lab of three nodes, which takes too long for CI."""
+EXTENDED_PAGES = {"automation.md", "clusters.md", "components.md", "first-failover.md", "how-to.md", "nodes.md"}
+"""Pages whose examples take too long for CI."""
 
 
 def blocks(page: Path, *languages: str) -> list[tuple[str, str]]:

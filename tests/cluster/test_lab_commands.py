@@ -61,6 +61,7 @@ def lab() -> Iterator[Lab]:
             shutil.rmtree(name, ignore_errors=True)
 
 
+@pytest.mark.extended
 def test_lab_commands_work_from_up_to_down(lab: Lab) -> None:
     up = lab.lab("up", "--nodes", "2", "--isolation", "inline", "--detach")
     assert [(node["name"], node["running"], node["state"]) for node in up["nodes"]] == [

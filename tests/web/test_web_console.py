@@ -592,6 +592,7 @@ def test_a_recording_needs_no_cluster(lab: Cluster, page: Page, tmp_path: Path) 
         expect(page.locator(".entry")).to_contain_text(json.dumps(MARKUP))
 
 
+@pytest.mark.extended
 def test_a_flood_does_not_grow_the_page(lab: Cluster, page: Page, console: Console) -> None:
     """This follows the test of a recording, which would otherwise have to read the flood."""
     messages = open_tap(page, console, "app.fl*")

@@ -126,6 +126,7 @@ async def test_a_table_warns_if_the_flight_recorder_has_evicted_messages(folder:
         assert b"the flight recorder of this node holds the last" in await notes()
 
 
+@pytest.mark.extended
 async def test_a_recording_counts_its_losses_and_replays_identically(folder: Path) -> None:
     async with run_broker(BrokerSettings(f"{folder}/run")) as (broker, _), connect(folder) as bus:
         words = ["--topic", "app.*", "-o", "json", "--write", str(folder / "x.pcapng"), "--segment", "300kB"]
