@@ -70,7 +70,10 @@ class InstanceStatus:
     A class that reports this or `shutdown` must let its offsets continue across timelines.
     """
     shutdown: tuple[int, int] | None = None
-    """The position at which a stopped instance was shut down cleanly as a primary, if it has not run since."""
+    """The position at which a stopped instance was shut down cleanly as a primary, if it has not run since.
+
+    Read it after you have found the instance stopped, because a status may be read during the shutdown.
+    """
     promoted_by_hand: bool = False
     """Whether this copy has been promoted without failover, so that it may have writes that no other copy has."""
     recovering: str = ""

@@ -2,11 +2,13 @@
 
 import dataclasses
 
+import covey
 import msgspec
 import pytest
 from covey.components.management.failover.component.explanations import explain
 from covey.components.management.failover.guard.downtime import PROMOTION_SECONDS
 from covey.components.management.failover.model.replication import Replication
+from support.failover.model_database import sleep
 from support.failover.replication_world import World
 
 
@@ -284,6 +286,38 @@ def test_a_stopped_service_starts_on_its_last_primary_if_that_is_unchanged(fault
     expected = ("n2", 1) if fault in ("", "reboot") else ("n1", 0)
     assert (primary(world), last.database.starts_as_primary) == expected
     assert (lost(world), world.databases.violations) == ([], [])
+
+
+def begin_stop(world):
+    world.registry.change_state(stopped=True)
+    wait(world, lambda: instance(world, "n1").role != "primary")
+
+
+@pytest.mark.parametrize("outage", [stop, begin_stop, restart])
+def test_a_primary_that_cannot_be_read_while_it_shuts_down_starts_as_a_primary(outage):
+    world = redundant(1)
+    database = world.hosts["n1"].database
+    read, stop_instance = database.instance_status, database._stop_instance
+
+    async def refuse():
+        raise covey.Failed("it is shutting down")
+
+    async def read_slowly():
+        await sleep(1)
+        return await read()
+
+    async def stop_slowly():
+        database.instance_status = refuse
+        await sleep(2)
+        await stop_instance()
+        database.instance_status = read_slowly
+
+    database._stop_instance = stop_slowly
+    outage(world)
+    world.registry.change_state(stopped=False)
+    wait(world, lambda: not primary(world))
+    wait(world, lambda: primary(world))
+    assert database.starts_as_primary == 1
 
 
 def test_a_restart_that_loses_its_lock_starts_a_replica():

@@ -104,7 +104,7 @@ class Monitor:
         pid = self._server.postmaster()
         if not pid or not identity.data_id:
             if not self._server.processes():
-                return status
+                return self._mark_stopped(status)
             reason = "" if self._data.is_rejoining() else "its main process or its data is gone"
             return replace(status, role=self._server.role(), pid=self._server.postmaster(), recovering=reason)
         status = replace(status, role=self._server.role(), pid=pid)
@@ -117,10 +117,14 @@ class Monitor:
         self._server.disk.check()
         return self._add_state(self._add_findings(status, findings, state), state)
 
+    def _mark_stopped(self, status: InstanceStatus) -> InstanceStatus:
+        """Complete the status of a server without processes, which may have shut down since its identity was read."""
+        return replace(status, role="stopped", pid=0, shutdown=self._data.identity().shutdown)
+
     def _add_refusal(self, status: InstanceStatus, error: Refused) -> InstanceStatus:
         """Complete the status of a server that admits no session."""
         if not self._server.processes():
-            return replace(status, role="stopped", pid=0)
+            return self._mark_stopped(status)
         response = self._server.ping() if self._server.is_ready() else pq.Ping.REJECT
         if response == pq.Ping.NO_RESPONSE and self._server.postmaster() == status.pid:
             raise error

@@ -252,7 +252,7 @@ class Daemon:
         if mode := decision.mode or (self._order and self._order.mode):
             if self._order and self._order.paused and view.state.unguarded and view.state.owner == host.name:
                 self._resumed_at = now
-            self._order = view.order(host.name, mode)
+            self._order = self._machine.make_order(view, mode)
         if host.connected:
             self._act(decision, view)
 

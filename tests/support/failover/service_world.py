@@ -158,7 +158,7 @@ class Host:
         self.mode = decision.mode or self.mode
         self.wanted = self.view.definition
         if self.mode:
-            order = self.view.order(self.name, self.mode)
+            order = self.machine.make_order(self.view, self.mode)
             if self.mode != "leave" and self.token is not None:
                 expires = self.renewed + definition.ttl
                 order = replace(order, deadline=expires - definition.margin, expires=expires)

@@ -360,9 +360,13 @@ class Replication:
     @property
     def has_seen_stop(self) -> bool:
         """Whether the instances that report their replay or shutdown have done so since the primary stopped."""
-        own = self.instance(self.owner)
         replicas = [each for each in self.instances.values() if each.replayed is not None]
-        return own.role != "primary" and not any(each.streaming for each in replicas)
+        return self.has_read_stopped_primary and not any(each.streaming for each in replicas)
+
+    @property
+    def has_read_stopped_primary(self) -> bool:
+        """Whether the owner's report is from after the stop. A read during the shutdown may have failed."""
+        return self.instance(self.owner).role not in ("primary", "unknown")
 
     def _with_confirmed_offset(self, roster: Roster) -> Roster:
         """Record the offset that all members have. Only a replayed offset or a shutdown is sure to outlast a crash."""

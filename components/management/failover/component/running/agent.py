@@ -152,7 +152,7 @@ class Agent:
                 # After a registry outage, the end of a pause can arrive while `contact` is still old. No other node
                 # starts an unguarded service, so the deadline may count from now.
                 self._resumed_at = now
-            order = situation.order(shared.me, mode)
+            order = self._machine.make_order(situation, mode)
             if order.expected and not (self._order and self._order.expected):
                 await self._refresh_plan()
             begins_stop = mode == "stop" and self._order is not None and self._order.mode == "run"

@@ -16,7 +16,15 @@ import dataclasses
 from typing import Literal, NamedTuple
 
 import msgspec
-from covey.components.management.failover.model.messages import FOUND_ACTIVE, NO_RENEWAL, ORDERED, Member, Mode, Status
+from covey.components.management.failover.model.messages import (
+    FOUND_ACTIVE,
+    NO_RENEWAL,
+    ORDERED,
+    Member,
+    Mode,
+    Order,
+    Status,
+)
 from covey.components.management.failover.model.placement import Situation
 from covey.components.records.failover import ONLY_A_STOP, State
 from covey.components.records.shutdown import SHUTDOWN
@@ -26,7 +34,7 @@ PREPARE_TIMEOUT_SECONDS = 1.0
 """How long a healthy owner goes on serving while its successor loads the controllers."""
 
 FINAL_POSITIONS_SECONDS = 3.0
-"""How long `failover stop` waits for the instances of a replicated service to report their final positions."""
+"""How long a planned stop waits for the instances of a replicated service to report their final positions."""
 
 Action = Literal["wait", "acquire", "adopt", "fence", "write", "release", "finish"]
 """*adopt* resumes a lease of this node's previous process. *finish* means that nothing is left to do here."""
@@ -46,6 +54,7 @@ class Cause(NamedTuple):
 
     text: str
     is_failure: bool = False
+    is_stop_request: bool = False
 
 
 LOST_LOCK = Cause(NO_RENEWAL, is_failure=True)
@@ -111,6 +120,16 @@ class ServiceMachine:
         elif status is not None and status.phase == "running":
             self._has_unseen_run = False
         return decision
+
+    def make_order(self, situation: Situation, mode: Mode) -> Order:
+        """Return the order for this node's guard, without its times."""
+        order = situation.order(self._me, mode)
+        state = situation.state
+        is_handing_over = state.is_owned_by(self._me) and state.token == self._handover_token
+        if is_handing_over and self.cause.is_stop_request and not state.paused:
+            # The request may have been withdrawn, but a start as a replica would still overwrite the shutdown's record.
+            return replace(order, assignment=None)
+        return order
 
     def _track_health(self, now: float, state: State, status: Status) -> None:
         """Note since when the service has run without a failing check, after a node was fenced for a failed stop."""
@@ -304,7 +323,7 @@ class ServiceMachine:
             return self._hand_over(now, situation, status)
         if has_claimed and state.restart and not state.unguarded:
             self.cause = Cause("an operator restarted it")
-            return self._restart(situation, status)
+            return self._restart(now, situation, status)
         if has_claimed and not state.unguarded:
             return self._keep_running(now, situation, status)
         if status is None:
@@ -387,12 +406,15 @@ class ServiceMachine:
             return Decision("run", "write", replace(state, fenced=""))
         return Decision("run")
 
-    def _restart(self, situation: Situation, status: Status | None) -> Decision:
+    def _restart(self, now: float, situation: Situation, status: Status | None) -> Decision:
         """The request ends only after the stop has been published, so that a report of the old run cannot follow it."""
         is_published = self._is_stopped_by_order(status) and self._has_reported_stop
         if not is_published or _has_primary(status):
             return Decision("stop")
-        roster = situation.replication.after_planned_stop() if situation.replication else None
+        replication = situation.replication
+        if replication and not replication.has_read_stopped_primary and not self._are_positions_overdue(now):
+            return Decision("stop")
+        roster = replication.after_planned_stop() if replication else None
         return Decision("stop", "write", replace(situation.state, restart=False, roster=roster))
 
     def _can_change_in_place(self, situation: Situation) -> bool:
@@ -407,7 +429,7 @@ class ServiceMachine:
         state = situation.state
         definition = situation.definition
         if situation.stop_reason:
-            return Cause(situation.stop_reason)
+            return Cause(situation.stop_reason, is_stop_request=True)
         if self._me in situation.standby:
             return Cause(f"{self._me} is in standby")
         if not situation.allows(self._me):
@@ -481,11 +503,14 @@ class ServiceMachine:
         if replication is None:
             return Decision("stop", "write", ended)
         # A successor records the final positions in its claim. Without a successor, only this node can.
-        is_overdue = self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
-        if situation.stop_reason and not replication.has_seen_stop and not is_overdue:
+        is_requested = situation.stop_reason or self.cause.is_stop_request  # A start may already have followed.
+        if is_requested and not replication.has_seen_stop and not self._are_positions_overdue(now):
             return Decision("stop")
-        roster = replication.after_planned_stop() if situation.stop_reason else replication.after_stop()
+        roster = replication.after_planned_stop() if is_requested else replication.after_stop()
         return Decision("stop", "write", replace(ended, roster=roster))
+
+    def _are_positions_overdue(self, now: float) -> bool:
+        return self._stopped_since is None or now >= self._stopped_since + FINAL_POSITIONS_SECONDS
 
     def _failure_at_hand_over(self, situation: Situation, status: Status) -> str:
         """Return why the run has ended unplanned, or "". A fault may have ended it before a planned hand-over."""
