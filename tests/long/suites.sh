@@ -38,7 +38,7 @@ suite_minimum() {
     command "$PYTHON" -m venv --clear "$directory"
     command "$PYTHON" tests/support/minimum_versions.py >"$directory/required.txt"
     command "$PYTHON" tests/support/minimum_versions.py top etcd otel postgresql web dev >"$directory/extras.txt"
-    "${install[@]}" -r "$directory/required.txt" pytest pytest-xdist anyio hypothesis jsonschema cryptography watchfiles redis
+    "${install[@]}" -r "$directory/required.txt" pytest pytest-xdist anyio hypothesis jsonschema cryptography numpy watchfiles redis
     "${install[@]}" --no-build-isolation -c "$directory/required.txt" --editable '.[etcd,otel,postgresql,web]'
     "$directory/bin/pytest" -q -n "${WORKERS:-auto}" --ignore-glob='tests/unit/cli/test_cli_top*.py' \
         --ignore=tests/unit/controllers/test_kit_types.py \
