@@ -36,7 +36,7 @@ say "2. Ask for a service on exactly one web node, and for a file on every node"
 run 'cat cluster.yaml'
 run 'covey cluster apply cluster.yaml'
 run 'grep . n?.motd'
-await runs_on n2
+await runs_on '' # It starts on n3 if that node is ready first.
 await covey cluster wait-for ready
 run 'covey failover move web --to n3'
 
